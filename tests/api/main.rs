@@ -23,6 +23,7 @@ mod openapi;
 mod output;
 mod permission_scope;
 mod privacy;
+mod remaining_access;
 mod restored_access;
 #[cfg(unix)]
 mod run_scripts;

@@ -64,8 +64,11 @@ impl ShareLinkClient {
 
     /// Returns the base64-encoded header of the link's only image.
     pub async fn header(&self) -> String {
-        let list = self.list().await;
-        let image = &list["pictures"][0];
+        self.header_of(&self.list().await["pictures"][0]).await
+    }
+
+    /// Returns the base64-encoded header of an entry in the link's list.
+    pub async fn header_of(&self, image: &Value) -> String {
         let key = BASE64_STANDARD.decode(image["key"].as_str().unwrap()).unwrap();
         let sealed = self.fetch_blob(image["file"].as_str().unwrap()).await;
         let sealed = BlobKey(key.try_into().unwrap()).open(sealed).unwrap();

@@ -231,9 +231,7 @@ impl ClientSubcommand {
         if let Some(destination) = self.raw_output() {
             reporter.check_raw_output(destination)?;
         }
-        self.dispatch(target, reporter).await.map_err(|error| {
-            target.with_alternatives(error).with_image(target.image.as_deref()).with_user_flag(target.user.as_deref())
-        })
+        self.dispatch(target, reporter).await.map_err(|error| target.complete_hints(error))
     }
 
     /// Each command is boxed, because optimized builds would otherwise merge all of them into one huge function.

@@ -109,11 +109,10 @@ async fn revoking_an_encrypted_file_names_another_version_that_stays_open() {
     for command in ["revoke @trip/locked_a.png bob", "quota @trip/locked_a.png bob --views 0"] {
         let output = fixture.run_ok(&format!("{command} --user alice")).await;
         assert!(output.contains("locked_a-2.png") && output.matches("warning").count() == 1, "{output}");
-        follow_hint(&fixture, &output, "the same photo").await;
-        assert!(!has_views(&fixture, "trip/locked_a-2.png").await);
-        assert!(!fixture.run_ok(&format!("{command} --user alice")).await.contains("warning"));
-        fixture.run_ok("grant @trip/locked_a-2.png bob --views 1 --user alice").await;
+        assert!(output.contains("2 possible versions") && output.contains("`client revoke ID bob"), "{output}");
+        assert!(has_views(&fixture, "other/locked_a.png").await, "a name revokes nothing");
     }
+    fixture.run_ok("revoke @other bob --user alice").await;
     for command in [
         "quota @trip/locked_a.png bob --views 1",
         "revoke @trip/locked_b.png bob",
@@ -124,82 +123,5 @@ async fn revoking_an_encrypted_file_names_another_version_that_stays_open() {
     ] {
         let output = fixture.run_ok(&format!("{command} --user alice")).await;
         assert!(!output.contains("warning"), "{command}: {output}");
-    }
-}
-
-/// Shares `FOLDER/a.png` with Bob. Each call with a new seed shares another version of that photo.
-async fn share_version(fixture: &SharingFixture, folder: &str, seed: u8) {
-    write_image(fixture, &format!("{folder}/a.png"), &test_png(seed));
-    fixture.run_ok(&format!("share @{folder}/a.png --to bob=2 --user alice")).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn other_versions_are_checked_after_the_results_and_only_after_a_change() {
-    let fixture = SharingFixture::start(&["alice", "bob"]).await;
-    share_version(&fixture, "trip", 1).await;
-    share_version(&fixture, "trip", 2).await;
-    fixture.run_ok("encrypt @photo.png --owner bob --local -o @bobs.png").await;
-    for (command, result) in [("quota --views 0", "updated bob's quota"), ("revoke", "revoked bob's access")] {
-        let output = fixture.run_ok(&format!("{command} @trip/locked_a.png bob --user alice")).await;
-        let (before_warning, _) = output.split_once("can still open").expect(&output);
-        assert!(before_warning.contains(result), "{output}");
-
-        // Alice cannot change Bob's image.
-        let partly_failing = format!("{command} @trip/locked_a.png @bobs.png bob --user alice -o json");
-        let stderr = fixture.run_expecting(1, &partly_failing).await;
-        assert!(stderr.contains("can still open"), "{stderr}");
-        serde_json::from_str::<Value>(stderr.lines().last().unwrap()).expect(&stderr);
-
-        // A request ID is for a single image, so nothing changes.
-        let stderr = fixture.run_expecting(2, &format!("{partly_failing} --request-id {:032x}", 1)).await;
-        assert!(!stderr.contains("can still open"), "{stderr}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn other_versions_are_found_from_before_and_after_a_move_of_the_folder() {
-    let fixture = SharingFixture::start(&["alice", "bob"]).await;
-    share_version(&fixture, "trip", 1).await;
-    share_version(&fixture, "trip", 2).await;
-    fs::rename(fixture.path("trip"), fixture.path("moved")).unwrap();
-    share_version(&fixture, "moved", 3).await;
-    let assert_finds = async |folder: &str, versions: &[&str]| {
-        let output = fixture.run_ok(&format!("revoke @{folder}/locked_a.png bob --user alice")).await;
-        for version in versions {
-            assert!(output.contains(&format!("can still open {version}")), "{folder}: {output}");
-        }
-    };
-    assert_finds("moved", &["locked_a-2.png", "locked_a-3.png"]).await;
-
-    // A version is recorded with the spelling that encrypted it.
-    #[cfg(unix)]
-    {
-        std::os::unix::fs::symlink(fixture.path("moved"), fixture.path("alias")).unwrap();
-        share_version(&fixture, "alias", 4).await;
-        let resolved = fixture.path("moved").canonicalize().unwrap();
-        fs::write(resolved.join("a.png"), test_png(5)).unwrap();
-        let original = testkit::program::quote(resolved.join("a.png"));
-        fixture.run_ok(&format!("share {original} --to bob=2 --user alice")).await;
-        assert_finds("alias", &["locked_a-4.png", "locked_a-5.png"]).await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
-async fn check_for_other_versions_touches_no_recorded_directory() {
-    let fixture = SharingFixture::start(&["alice", "bob"]).await;
-    share_version(&fixture, "stalled-drive", 1).await;
-    share_version(&fixture, "stalled-drive", 2).await;
-    fs::copy(fixture.path("stalled-drive/locked_a.png"), fixture.path("copy.png")).unwrap();
-    let libraries = [testkit::ld_preload::build("stalled_drive")];
-    let run = async |command: &str| {
-        let arguments = fixture.expand_args(&format!("{command} --user alice"));
-        fixture.cluster.client_command(&arguments).preload(&libraries).output_async().await
-    };
-    assert_eq!(run("revoke @stalled-drive/locked_a.png bob").await.status.code(), Some(99), "the drive must stall");
-    for command in ["quota @copy.png bob --views 0", "revoke @copy.png bob"] {
-        let output = run(command).await;
-        let has_warning = String::from_utf8_lossy(&output.stderr).contains("can still open locked_a-2.png");
-        assert!(output.status.success() && has_warning, "{command}: {output:?}");
     }
 }

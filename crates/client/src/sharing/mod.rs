@@ -56,13 +56,14 @@ mod link_editor;
 mod link_image;
 mod link_manifest;
 pub mod names;
-pub mod other_versions;
+pub mod open_images;
 pub mod output_file;
 mod owned_images;
 mod permissions;
 mod photo_decoder;
 mod preview;
 mod registration;
+pub mod remaining_access;
 mod seal;
 pub mod seal_batch;
 mod sealed_file;
@@ -240,10 +241,8 @@ impl UserSession {
             }
             unknown.retain(|id| !names.contains_key(id));
         }
-        let supports_share_links = self.about.keeps_pictures;
-        if !unknown.is_empty() && supports_share_links {
-            let active_links = self.share_links().await?;
-            for link in active_links {
+        if !unknown.is_empty() {
+            for link in self.share_links_if_supported().await? {
                 if unknown.contains(&link.id)
                     && let Some(name) = link.name
                 {

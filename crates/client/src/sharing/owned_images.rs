@@ -11,6 +11,7 @@ use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::sharing_api::{OwnedImage, OwnerDetails};
 use image_cloud_image::ImageSizeLimits;
 
+use super::batch::is_temporary;
 use super::closed_links::closed_balance;
 use super::{SealedImageFile, SharingError, UserSession};
 use crate::api::new_request_id;
@@ -19,21 +20,36 @@ use crate::keystore::CatalogEntry;
 /// The maximum number of concurrent rights queries.
 const MAX_CONCURRENT_QUERIES: usize = 16;
 
-/// A rights query returns the audit entries after a given number, so this number asks for none.
-const NO_AUDIT_ENTRIES: u64 = u64::MAX;
+#[derive(Default)]
+pub struct ImageList {
+    pub images: Vec<OwnedImage>,
+    /// The number of catalog entries about which the cluster was not asked, or gave no final response.
+    pub unchecked: u64,
+}
 
 impl UserSession {
     /// Returns the images that the user sealed on this machine, plus those sealed elsewhere that have been opened.
     pub async fn images(&self, limits: &ImageSizeLimits) -> Result<Vec<OwnedImage>, SharingError> {
-        let mut images = self.cluster.images(self.signer(), new_request_id()).await?;
-        let in_ledger: BTreeSet<ImageId> = images.iter().map(|owned| owned.image).collect();
         let catalog = self.identity.catalog_entries()?;
+        Ok(self.list_images(&catalog, usize::MAX, limits).await?.images)
+    }
+
+    /// Returns the ledger's images, plus the first `max_queries` of those that are only in `catalog`.
+    pub(super) async fn list_images(
+        &self,
+        catalog: &[CatalogEntry],
+        max_queries: usize,
+        limits: &ImageSizeLimits,
+    ) -> Result<ImageList, SharingError> {
+        let images = self.cluster.images(self.signer(), new_request_id()).await?;
+        let in_ledger: BTreeSet<ImageId> = images.iter().map(|owned| owned.image).collect();
         let only_in_catalog = catalog.iter().filter(|entry| !in_ledger.contains(&entry.image));
-        let unopened = self.unopened_images(only_in_catalog, limits).await?;
-        images.extend(unopened);
-        self.show_closed_links_as_revoked(&mut images, &catalog).await?;
-        images.sort_by_key(|owned| owned.image);
-        Ok(images)
+        let mut list = self.unopened_images(only_in_catalog.clone().take(max_queries), limits).await?;
+        list.unchecked += only_in_catalog.skip(max_queries).count() as u64;
+        list.images.extend(images);
+        self.show_closed_links_as_revoked(&mut list.images, catalog).await?;
+        list.images.sort_by_key(|owned| owned.image);
+        Ok(list)
     }
 
     /// Marks the rights of expired and withdrawn share links as revoked in `images`. The ledger does not update a
@@ -51,8 +67,7 @@ impl UserSession {
         if closed_links.is_empty() || !supports_links {
             return Ok(());
         }
-        let active_links = self.cluster.list_share_links(self.signer()).await?.links;
-        for link in active_links {
+        for link in self.cluster.list_share_links(self.signer()).await?.links {
             closed_links.remove(&link.id);
         }
 
@@ -72,9 +87,7 @@ impl UserSession {
     /// Returns [`SharingError::NotTheOwner`], without spending a view, if the user is not the owner. See also
     /// [`open_image`](Self::open_image).
     pub async fn open_as_owner(&self, file: &SealedImageFile) -> Result<Vec<u8>, SharingError> {
-        let query = file.rights_query(NO_AUDIT_ENTRIES);
-        let rights = self.cluster.query_rights(self.signer(), new_request_id(), &query).await?;
-        let is_owner = rights.owned.is_some();
+        let is_owner = self.current_rights(file).await?.owned.is_some();
         if !is_owner {
             return Err(SharingError::NotTheOwner);
         }
@@ -89,25 +102,27 @@ impl UserSession {
         &self,
         catalog: impl Iterator<Item = &CatalogEntry>,
         limits: &ImageSizeLimits,
-    ) -> Result<Vec<OwnedImage>, SharingError> {
-        let files = catalog.filter_map(|entry| SealedImageFile::from_catalog_entry(entry, limits.clone()));
-        let queries = files.map(async |file| {
-            self.cluster.query_rights(self.signer(), new_request_id(), &file.rights_query(NO_AUDIT_ENTRIES)).await
-        });
+    ) -> Result<ImageList, SharingError> {
+        let files = catalog.map(|entry| SealedImageFile::from_catalog_entry(entry, limits.clone()));
+        let queries = files.map(async |file| Some(self.current_rights(&file?).await));
         let mut responses = stream::iter(queries).buffer_unordered(MAX_CONCURRENT_QUERIES);
-        let mut images = Vec::new();
-        while let Some(result) = responses.next().await {
-            let info = match result {
-                Ok(info) => info,
+        let mut list = ImageList::default();
+        while let Some(response) = responses.next().await {
+            match response {
+                Some(Ok(info)) => {
+                    // The response has these details only if the user owns the image.
+                    let Some(OwnerDetails { rights, entries, .. }) = info.owned else { continue };
+                    list.images.push(OwnedImage { image: info.image, expires: info.expires, rights, entries });
+                }
                 // Skip an image that can no longer be opened, e.g. because its key was retired.
-                Err(error) if error.problem_code().is_some_and(|code| !code.is_retryable()) => continue,
-                Err(error) => return Err(error.into()),
-            };
-            // The response has these details only if the user owns the image.
-            if let Some(OwnerDetails { rights, entries, .. }) = info.owned {
-                images.push(OwnedImage { image: info.image, expires: info.expires, rights, entries });
+                Some(Err(error)) if error.problem_code().is_some_and(|code| !is_temporary(code)) => {}
+                Some(Err(error)) if error.problem_code().is_none_or(|code| code.is_retryable()) => {
+                    return Err(error.into());
+                }
+                // The entry is damaged, or only this request was refused.
+                None | Some(Err(_)) => list.unchecked += 1,
             }
         }
-        Ok(images)
+        Ok(list)
     }
 }

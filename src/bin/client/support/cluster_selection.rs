@@ -176,7 +176,8 @@ impl ClusterConnectionArguments {
     }
 
     /// Makes the hints of `error` point to another cluster, if the selected one is unavailable or is another user's.
-    pub fn with_alternatives(&self, mut error: CommandError) -> CommandError {
+    /// Also fills in the command's image and user.
+    pub fn complete_hints(&self, mut error: CommandError) -> CommandError {
         if let Some(other_user) = self.other_user.get() {
             for message in error.message.iter_mut().chain(&mut error.causes) {
                 *message = other_user.without_token_hint(message);
@@ -188,7 +189,7 @@ impl ClusterConnectionArguments {
             let message = error.message.get_or_insert_with(|| "the cluster is unavailable".to_owned());
             message.push_str(hints);
         }
-        error
+        error.with_image(self.image.as_deref()).with_user_flag(self.user.as_deref())
     }
 }
 

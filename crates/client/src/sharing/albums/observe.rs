@@ -253,7 +253,7 @@ impl<'a> AlbumContext<'a> {
             unlisted.retain(|image| changes.replaces(*image));
         }
         let unlisted_entries = unlisted.iter().filter_map(|image| self.catalog.get(image));
-        wanted_reports.extend(session.unopened_images(unlisted_entries, &self.sharer.request.limits).await?);
+        wanted_reports.extend(session.unopened_images(unlisted_entries, &self.sharer.request.limits).await?.images);
 
         for report in wanted_reports {
             self.current.usable_images.insert(report.image);

@@ -27,7 +27,10 @@ mod tests;
 
 pub use copies::PermissionChange;
 pub use error::BatchError;
-pub(crate) use files::{canonical, directory_of, is_same_directory, list_folder, read_intact, read_native_header};
+pub(crate) use error::is_temporary;
+pub(crate) use files::{
+    canonical, directory_of, is_same_directory, list_folder, read_intact, read_native_header, stem,
+};
 pub use files::{file_name, is_pipe, read_any_image, read_original, read_prefix};
 pub use inputs::{BatchInputs, FromFile};
 pub use other_kind::is_sealed_input;
@@ -36,4 +39,4 @@ pub(crate) use plan::{Entry, EntryKind, id_prefix, plan};
 pub use plan::{FailedInput, PlannedImage, SkipReason, SkippedFile, Wanted};
 pub(crate) use record::{BatchRecord, SavedFile};
 pub use runner::{Turn, run_in_order, run_in_order_with_pipes};
-pub use scan::{Scan, ScanOptions, as_id_prefix, other_copies};
+pub use scan::{InputPhotos, Scan, ScanOptions, as_id_prefix, other_copies};

@@ -50,6 +50,15 @@ pub struct Scan {
     file_numbers: BTreeMap<FileId, usize>,
 }
 
+/// The photos that a command's inputs refer to, whether or not the command selects an image for them.
+#[derive(Default)]
+pub struct InputPhotos {
+    pub(crate) sealed: BTreeSet<ImageId>,
+    pub(crate) hashes: BTreeSet<OriginalImageHash>,
+    /// The originals' file names, without extension. An original may have been deleted.
+    pub(crate) stems: BTreeSet<String>,
+}
+
 impl Scan {
     pub fn new(arguments: &[PathBuf], options: ScanOptions) -> Scan {
         let mut scan = Scan {
@@ -113,6 +122,23 @@ impl Scan {
             self.add_copies();
             self.catalog_error = records.error;
         }
+    }
+
+    /// Call this before narrowing the scan, which drops entries.
+    pub fn photos(&self) -> InputPhotos {
+        let mut photos = InputPhotos::default();
+        for entry in &self.entries {
+            match &entry.kind {
+                EntryKind::Sealed { image, .. } | EntryKind::Id(image) => _ = photos.sealed.insert(*image),
+                EntryKind::Original { hash, .. } => {
+                    photos.hashes.extend(hash.clone());
+                    photos.stems.insert(stem(&entry.path));
+                }
+                EntryKind::Represented | EntryKind::Failed(_) => _ = photos.stems.insert(stem(&entry.path)),
+                _ => {}
+            }
+        }
+        photos
     }
 
     /// Takes the error of an unreadable catalog entry. After such an error, the scan may have missed a copy.

@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use image_cloud_base::diagnostic;
 use image_cloud_base::id::{ImageId, RequestId, UserId};
 use image_cloud_base::protocol::rights::{ImageRightsAction, MAX_VIEWS};
 use image_cloud_base::protocol::sharing_api::ImageRightsActionResponse;
@@ -12,9 +13,10 @@ use image_cloud_base::time::unix_millis;
 use image_cloud_base::units::format::pluralize;
 use image_cloud_base::units::parse::{integer_parser, parse_duration};
 use image_cloud_client::api::new_request_id;
-use image_cloud_client::sharing::UserSession;
-use image_cloud_client::sharing::batch::{PermissionChange, PlannedImage, Scan, other_copies};
-use image_cloud_client::sharing::other_versions::check_other_versions;
+use image_cloud_client::sharing::batch::{InputPhotos, PermissionChange, PlannedImage, Scan, other_copies};
+use image_cloud_client::sharing::remaining_access::check_remaining_access;
+use image_cloud_client::sharing::{SharingError, UserSession};
+use tokio::sync::OnceCell;
 
 use crate::commands::sharing::view::format_views_left;
 use crate::support::batch::list_names;
@@ -24,7 +26,7 @@ use crate::support::exit_codes::{CliExitCode, CommandError, with_user_flag};
 use crate::support::image_arguments::{EncryptedImagesArgument, ImagePaths, ImagesAndUserArgument};
 use crate::support::image_batch::{ImageBatch, Planner};
 use crate::support::output::{OutputFormat, format_date};
-use crate::support::report::warn;
+use crate::support::report::{notify, warn};
 use crate::support::user_identity::UserIdentityArguments;
 
 /// Flags shared by the commands that change permissions.
@@ -151,43 +153,48 @@ const SUMMARY_VERB: &str = "changed permissions for";
 
 pub async fn grant(arguments: &GrantViewsArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let GrantViewsArguments { images, views, action: flags } = arguments;
-    let (command, user) = PermissionCommand::for_grantee(images, PermissionChange::SetsViews, flags, target).await?;
     let message = format!("granted {} {}", images.grantee(), pluralize(*views, "more view", "more views"));
-    command.apply(ImageRightsAction::Grant { user, views: *views }, &message).await
+    let action = |user| ImageRightsAction::Grant { user, views: *views };
+    PermissionCommand::new(flags, target).apply_to_grantee(images, PermissionChange::SetsViews, action, &message).await
 }
 
 pub async fn quota(arguments: &ViewQuotaArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let ViewQuotaArguments { images, views, action: flags } = arguments;
     let change = if *views == 0 { PermissionChange::ClearsViews } else { PermissionChange::SetsViews };
-    let (command, user) = PermissionCommand::for_grantee(images, change, flags, target).await?;
     let message = format!("updated {}'s quota", images.grantee());
-    let result = command.apply(ImageRightsAction::SetQuota { user, left: *views }, &message).await;
-    if change == PermissionChange::ClearsViews {
-        command.warn_about_other_versions(user, &images.grantee(), target).await;
-    }
-    result
+    let action = |user| ImageRightsAction::SetQuota { user, left: *views };
+    let mut command = PermissionCommand::new(flags, target);
+    let result = command.apply_to_grantee(images, change, action, &message).await;
+    if *views == 0 { command.advise(result, Some(&images.grantee())).await } else { result }
 }
 
 pub async fn revoke(arguments: &RevokeArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let RevokeArguments { images, action: flags } = arguments;
-    let (command, user) = PermissionCommand::for_grantee(images, PermissionChange::Revokes, flags, target).await?;
     let message = format!("revoked {}'s access", images.grantee());
-    let result = command.apply(ImageRightsAction::Revoke { user }, &message).await;
-    command.warn_about_other_versions(user, &images.grantee(), target).await;
-    result
+    let action = |user| ImageRightsAction::Revoke { user };
+    let mut command = PermissionCommand::new(flags, target);
+    let result = command.apply_to_grantee(images, PermissionChange::Revokes, action, &message).await;
+    command.advise(result, Some(&images.grantee())).await
 }
 
 pub async fn expire(arguments: &ImageExpiryArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let ImageExpiryArguments { images, within, action: flags, .. } = arguments;
     let reach = if *within == Some(Duration::ZERO) { Reach::AllCopies } else { Reach::OwnFiles };
-    let command = PermissionCommand::for_all_recipients(images, reach, flags, target).await?;
-    let expires_at = within.map(timestamp_after);
-    warn_about_links(&command.batch.inputs.ids(), expires_at, &command.session).await?;
-    let message = match expires_at {
-        Some(expires_at) => format!("permissions expire at {}", format_date(expires_at)),
-        None => "permissions never expire".to_owned(),
+    let mut command = PermissionCommand::new(flags, target);
+    let set_expiry = async {
+        let batch = command.select_for_all(&images.paths(), reach).await?;
+        let expires_at = within.map(timestamp_after);
+        if reach == Reach::OwnFiles {
+            warn_about_links(&batch.inputs.ids(), expires_at, command.session().await?).await?;
+        }
+        let message = match expires_at {
+            Some(expires_at) => format!("permissions expire at {}", format_date(expires_at)),
+            None => "permissions never expire".to_owned(),
+        };
+        command.apply(batch, ImageRightsAction::Expire { at: expires_at }, &message).await
     };
-    command.apply(ImageRightsAction::Expire { at: expires_at }, &message).await
+    let result = set_expiry.await;
+    if reach == Reach::AllCopies { command.advise(result, None).await } else { result }
 }
 
 /// Warns about share links that do not follow the new expiry of `images`. There are two cases:
@@ -235,9 +242,10 @@ pub async fn returns(
     target: &ClusterConnectionArguments,
 ) -> Result<(), CommandError> {
     let LeaseReturnPolicyArguments { images, allow, action: flags, .. } = arguments;
-    let command = PermissionCommand::for_all_recipients(images, Reach::OwnFiles, flags, target).await?;
+    let mut command = PermissionCommand::new(flags, target);
+    let batch = command.select_for_all(&images.paths(), Reach::OwnFiles).await?;
     let message = format!("leased views may {}be returned", if *allow { "" } else { "not " });
-    command.apply(ImageRightsAction::AllowReturns { allowed: *allow }, &message).await
+    command.apply(batch, ImageRightsAction::AllowReturns { allowed: *allow }, &message).await
 }
 
 pub async fn burn(arguments: &BurnViewsArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
@@ -245,13 +253,14 @@ pub async fn burn(arguments: &BurnViewsArguments, target: &ClusterConnectionArgu
     let mut scan = images.paths().scan_sealed(&flags.user.keys.store, target)?;
     scan.read_pipes();
     let batch = Planner::new(SUMMARY_VERB, target).plan(scan)?;
-    let session = flags.user.open(target).await?;
+    let mut command = PermissionCommand::new(flags, target);
+    // Fail before asking for confirmation.
+    command.session().await?;
     let count = batch.inputs.images.len();
     if count > 1 && !yes {
         confirm(&format!("you will forfeit all your remaining views of {count} images"), "Continue?").await?;
     }
-    let command = PermissionCommand::new(session, batch, flags);
-    command.apply(ImageRightsAction::Burn, "forfeited the remaining views").await
+    command.apply(batch, ImageRightsAction::Burn, "forfeited the remaining views").await
 }
 
 /// Returns the timestamp `delay` from now, by the local clock.
@@ -269,49 +278,70 @@ enum Reach {
     OwnFiles,
 }
 
-/// The images whose permissions a user is about to change.
+/// Selects images and changes their permissions.
 struct PermissionCommand<'a> {
-    session: UserSession,
-    batch: ImageBatch,
     flags: &'a PermissionChangeArguments,
+    target: &'a ClusterConnectionArguments,
+    session: OnceCell<Result<UserSession, CommandError>>,
+    state: CommandState,
+}
+
+/// What a command has learned so far. It outlasts a failure, for the final check.
+#[derive(Default)]
+struct CommandState {
+    photos: InputPhotos,
+    selected: BTreeSet<ImageId>,
     /// The images to revoke from a share link instead of the user, with that link's ID and number.
     link_by_image: BTreeMap<ImageId, (UserId, u64)>,
-    /// Whether the cluster has confirmed the change for at least one image.
-    has_changed_any: Cell<bool>,
+    /// Whether the latest change failed because the cluster was unavailable.
+    is_cluster_unavailable: Cell<bool>,
 }
 
 impl<'a> PermissionCommand<'a> {
-    fn new(session: UserSession, batch: ImageBatch, flags: &'a PermissionChangeArguments) -> PermissionCommand<'a> {
-        PermissionCommand { session, batch, flags, link_by_image: BTreeMap::new(), has_changed_any: Cell::new(false) }
+    fn new(flags: &'a PermissionChangeArguments, target: &'a ClusterConnectionArguments) -> PermissionCommand<'a> {
+        PermissionCommand { flags, target, session: OnceCell::new(), state: CommandState::default() }
     }
 
-    async fn for_all_recipients(
-        images: &EncryptedImagesArgument,
-        reach: Reach,
-        flags: &'a PermissionChangeArguments,
-        target: &ClusterConnectionArguments,
-    ) -> Result<PermissionCommand<'a>, CommandError> {
-        let (session, mut scan) = scan_as_owner(&images.paths(), &flags.user, target).await?;
-        scan.match_catalog(&session.identity);
-        scan.drop_closed_copies(&session).await;
+    /// Connects on the first call, so that unusable inputs can be reported before that.
+    async fn session(&self) -> Result<&UserSession, CommandError> {
+        let result = self.session.get_or_init(|| self.flags.user.open(self.target)).await;
+        result.as_ref().map_err(CommandError::clone)
+    }
+
+    /// Finds the owner's images. IDs without a usable local record are looked up in the cluster.
+    async fn scan(&mut self, images: &ImagePaths) -> Result<Scan, CommandError> {
+        let mut scan = images.scan_sealed(&self.flags.user.keys.store, self.target)?;
+        scan.read_pipes();
+        if scan.has_candidates() {
+            let session = self.session().await?;
+            scan.match_cluster(session).await?;
+            // The catalog is this machine's record of encrypted images.
+            scan.match_catalog(&session.identity);
+        }
+        self.state.photos = scan.photos();
+        Planner::new(SUMMARY_VERB, self.target).check(scan)
+    }
+
+    /// Selects the images for a change that concerns all their recipients.
+    async fn select_for_all(&mut self, images: &ImagePaths, reach: Reach) -> Result<ImageBatch, CommandError> {
+        let mut scan = self.scan(images).await?;
+        scan.drop_closed_copies(self.session().await?).await;
         if reach == Reach::OwnFiles {
             warn_about_skipped_files(&scan.skip_files_elsewhere());
         }
-        let batch = Planner::new(SUMMARY_VERB, target).plan(scan)?;
-        Ok(PermissionCommand::new(session, batch, flags))
+        Planner::new(SUMMARY_VERB, self.target).plan(scan)
     }
 
-    /// Prepares a change for one grantee, which is a user or a share link. Also returns the grantee's ID.
-    async fn for_grantee(
+    /// Makes a change for one grantee, which is a user or a share link.
+    async fn apply_to_grantee(
+        &mut self,
         images: &ImagesAndUserArgument,
         change: PermissionChange,
-        flags: &'a PermissionChangeArguments,
-        target: &ClusterConnectionArguments,
-    ) -> Result<(PermissionCommand<'a>, UserId), CommandError> {
-        let (session, mut scan) = scan_as_owner(&images.paths(), &flags.user, target).await?;
-        // The catalog is this machine's record of encrypted images.
-        scan.match_catalog(&session.identity);
-        let lookup = scan.narrow_to_grantee(&session, &images.grantee(), change).await;
+        action: impl FnOnce(UserId) -> ImageRightsAction,
+        message: &str,
+    ) -> Result<(), CommandError> {
+        let mut scan = self.scan(&images.paths()).await?;
+        let lookup = scan.narrow_to_grantee(self.session().await?, &images.grantee(), change).await;
         let grantee = match lookup {
             Ok(grantee) => grantee,
             Err(lookup_error) => {
@@ -328,69 +358,89 @@ impl<'a> PermissionCommand<'a> {
         }
         warn_about_skipped_files(&grantee.skipped_files);
         for warning in &grantee.warnings {
-            warn(with_user_flag(warning, target.user.as_deref()));
+            warn(with_user_flag(warning, self.target.user.as_deref()));
         }
-        let batch = Planner::new(SUMMARY_VERB, target).plan(scan)?;
-        let command = PermissionCommand::new(session, batch, flags);
-        Ok((PermissionCommand { link_by_image: grantee.link_by_image, ..command }, grantee.id))
+        self.state.link_by_image = grantee.link_by_image;
+        let batch = Planner::new(SUMMARY_VERB, self.target).plan(scan)?;
+        self.apply(batch, action(grantee.id), message).await
     }
 
-    /// Call this after [`apply`](Self::apply), because it may send many requests, which must not delay a revocation.
-    async fn warn_about_other_versions(&self, user: UserId, name: &str, target: &ClusterConnectionArguments) {
-        if !self.has_changed_any.get() {
-            return;
+    /// Follows the `result` of taking access away with what `name`, or without a name anyone, can still open.
+    async fn advise(&mut self, mut result: Result<(), CommandError>, name: Option<&str>) -> Result<(), CommandError> {
+        let exit = result.as_ref().err().map(|error| error.exit);
+        // Inputs that select nothing can have the exit code of a usage error too.
+        let is_usage_error = exit == Some(CliExitCode::Usage) && !self.state.selected.is_empty();
+        if is_usage_error || exit == Some(CliExitCode::Unavailable) || self.state.is_cluster_unavailable.get() {
+            return result;
         }
-        let result = check_other_versions(&self.session, &self.batch.inputs, user, name).await;
-        for warning in result.unwrap_or_else(|error| vec![format!("cannot check for other versions: {error}")]) {
-            warn(with_user_flag(&warning, target.user.as_deref()));
+        // An error must not wait for the check, except in JSON, where it is the last line of stderr.
+        if !self.target.is_json
+            && let Err(error) = &result
+            && let Some(text) = self.target.complete_hints(error.clone()).render(OutputFormat::Table)
+        {
+            diagnostic!("{text}");
+            result = Err(CommandError::silent(error.exit));
         }
+        let photos = std::mem::take(&mut self.state.photos);
+        let Ok(session) = self.session().await else { return result };
+        match check_remaining_access(session, name, photos, &self.state.selected, &self.target.limits()).await {
+            Ok(messages) => {
+                for message in messages {
+                    notify(with_user_flag(&message, self.target.user.as_deref()));
+                }
+            }
+            // An unknown name can open nothing.
+            Err(SharingError::NoSuchUser { .. }) => {}
+            Err(error) => warn(format!("cannot check which images stay open: {error}")),
+        }
+        result
     }
 
-    async fn apply(&self, action: ImageRightsAction, message: &str) -> Result<(), CommandError> {
-        let inputs = &self.batch.inputs;
-        if inputs.images.len() > 1 && self.flags.request_id.is_some() {
+    async fn apply(&mut self, batch: ImageBatch, action: ImageRightsAction, message: &str) -> Result<(), CommandError> {
+        self.state.selected = batch.inputs.ids();
+        if batch.inputs.images.len() > 1 && self.flags.request_id.is_some() {
             let text = "--request-id applies to a single image; hint: specify only the image to retry";
             return Err(CommandError::new(CliExitCode::Usage, text));
         }
         let apply_one = async |image: &PlannedImage| {
             if let Some(id) = image.id
-                && let Some(&(link, number)) = self.link_by_image.get(&id)
+                && let Some(&(link, number)) = self.state.link_by_image.get(&id)
             {
-                let response = self.send(image, ImageRightsAction::Revoke { user: link }).await?;
+                let response = self.send(&batch, image, ImageRightsAction::Revoke { user: link }).await?;
                 return Ok((response, format!("{message} through share link {number}")));
             }
-            let response = self.send(image, action).await?;
+            let response = self.send(&batch, image, action).await?;
             let message = match response.right {
                 Some(balance) => format!("{message}: {}", format_views_left(Some(balance))),
                 None => message.to_owned(),
             };
             Ok((response, message))
         };
-        self.batch.run_and_print_messages(self.flags.output, apply_one).await
+        batch.run_and_print_messages(self.flags.output, apply_one).await
     }
 
     async fn send(
         &self,
+        batch: &ImageBatch,
         image: &PlannedImage,
         action: ImageRightsAction,
     ) -> Result<ImageRightsActionResponse, CommandError> {
-        let inputs = &self.batch.inputs;
+        let session = self.session().await?;
         let request_id = self.flags.request_id.unwrap_or_else(new_request_id);
-        let result = match inputs.header(image) {
-            Ok(header) => self.session.act(&header, action, request_id).await,
+        let result = match batch.inputs.header(image) {
+            Ok(header) => session.act(&header, action, request_id).await,
             // The image was encrypted on another machine, or its local record is damaged.
             Err(header_error) => {
                 let Some(image_id) = image.id else { return Err(header_error.into()) };
-                self.session.act_by_id(image_id, action, request_id, inputs.limits()).await
+                session.act_by_id(image_id, action, request_id, batch.inputs.limits()).await
             }
         };
-        if result.is_ok() {
-            self.has_changed_any.set(true);
-        }
+        self.state.is_cluster_unavailable.set(false);
         result.map_err(|error| {
             // Only a final rejection by a node proves that the change was not applied.
             let is_outcome_unknown = error.problem_code().is_none_or(|code| code.is_retryable());
             let error = CommandError::from(error);
+            self.state.is_cluster_unavailable.set(error.exit == CliExitCode::Unavailable);
             if is_outcome_unknown { error.with_unknown_outcome(request_id) } else { error }
         })
     }
@@ -412,18 +462,4 @@ fn ensure_catalog_is_intact(scan: &mut Scan) -> Result<(), CommandError> {
         Some(error) => Err(error.into()),
         None => Ok(()),
     }
-}
-
-/// Opens the owner's session and finds the images. IDs without a usable local record are looked up in the cluster.
-async fn scan_as_owner(
-    images: &ImagePaths,
-    user: &UserIdentityArguments,
-    target: &ClusterConnectionArguments,
-) -> Result<(UserSession, Scan), CommandError> {
-    let mut scan = images.scan_sealed(&user.keys.store, target)?;
-    scan.read_pipes();
-    let mut scan = Planner::new(SUMMARY_VERB, target).check(scan)?;
-    let session = user.open(target).await?;
-    scan.match_cluster(&session).await?;
-    Ok((session, scan))
 }

@@ -13,6 +13,7 @@ use image_cloud_client::keystore::CatalogEntry;
 use image_cloud_client::sharing::audit::{ImageAuditReport, verify};
 use image_cloud_client::sharing::batch::PlannedImage;
 use image_cloud_client::sharing::closed_links::{ClosedLinks, closed_links};
+use image_cloud_client::sharing::open_images::{Recipients, find_recipients, open_images};
 use image_cloud_client::sharing::{UserNames, UserSession};
 use serde_json::json;
 
@@ -23,6 +24,7 @@ use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::image_arguments::EncryptedImagesArgument;
 use crate::support::image_batch::{ImageBatch, Planner};
 use crate::support::output::{OutputFormat, TableLayout, format_date, json_line, new_table, print_line, print_table};
+use crate::support::report::warn;
 use crate::support::user_identity::UserIdentityArguments;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -72,11 +74,15 @@ impl ImageQueryArguments {
 #[command(after_help = "\
 Examples:
   client images --user alice
+  client images --to bob --user alice       what bob can open now
   client revoke 3f9a1c bob --user alice     an ID prefix is enough
 
 Lists the images you encrypted on this machine, plus those encrypted elsewhere that have been opened. ENTRIES is the \
 number of audit log entries; run `client views` to see them.")]
 pub struct ListImagesArguments {
+    /// List only the images that this user, or a share link with this name or number, can open now
+    #[arg(long, value_name = "NAME")]
+    pub to: Option<String>,
     #[command(flatten)]
     pub user: UserIdentityArguments,
     /// Output format
@@ -206,7 +212,21 @@ fn format_quota(views: u64) -> String {
 
 pub async fn images(arguments: &ListImagesArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let session = arguments.user.open(target).await?;
-    let images = session.images(&target.limits()).await?;
+    let catalog = session.identity.readable_catalog_entries();
+    let mut recipients = Recipients::new();
+    let images = if let Some(name) = &arguments.to {
+        recipients = find_recipients(&session, Some(name)).await?;
+        let list = open_images(&session, &recipients, &catalog.readable, usize::MAX, &target.limits()).await?;
+        if let Some(error) = catalog.error {
+            warn(format!("the list may lack an image: {error}"));
+        }
+        if list.unchecked > 0 {
+            warn(format!("{} not checked", pluralize(list.unchecked, "image was", "images were")));
+        }
+        list.images
+    } else {
+        session.images(&target.limits()).await?
+    };
     warn_about_lost_images(&session).await;
     if arguments.output == OutputFormat::Json {
         return print_line(&json_line(&images)?);
@@ -214,11 +234,11 @@ pub async fn images(arguments: &ListImagesArguments, target: &ClusterConnectionA
     let holders: Vec<UserId> = images.iter().flat_map(|image| image.rights.keys().copied()).collect();
     let closed = closed_links(&session, &holders).await?;
     let names = session.names(holders).await?;
-    let catalog = session.identity.catalog_entries()?;
     // A narrow terminal may hide these columns.
     let expiry_column = 3;
     let entries_column = 4;
-    print_table(|layout| images_table(&images, &catalog, &names, &closed, layout), &[entries_column, expiry_column])
+    let table = |layout| images_table(&images, &catalog.readable, &names, &recipients, &closed, layout);
+    print_table(table, &[entries_column, expiry_column])
 }
 
 /// Builds one row per image. The image names come from `catalog`, this machine's record of encrypted images.
@@ -226,6 +246,7 @@ fn images_table(
     images: &[OwnedImage],
     catalog: &[CatalogEntry],
     names: &UserNames,
+    recipients: &Recipients,
     closed: &ClosedLinks,
     layout: TableLayout,
 ) -> Table {
@@ -240,7 +261,8 @@ fn images_table(
                 Some(reason) => (*reason).to_owned(),
                 None => format_balance(balance),
             };
-            balances.push(format!("{}: {views}", names.display_name(*user)));
+            let link = recipients.get(user).and_then(|each| each.link.as_ref()).map(|link| format!(" (link {link})"));
+            balances.push(format!("{}{}: {views}", names.display_name(*user), link.unwrap_or_default()));
         }
         let expiry = expires.map_or_else(|| "never".to_owned(), format_date);
         let name = catalog_by_id.get(image).map_or_else(|| "-".to_owned(), |entry| describe_file_names(entry));
