@@ -28,6 +28,7 @@ mod restored_access;
 #[cfg(unix)]
 mod run_scripts;
 mod settings;
+mod share_expiry;
 mod share_link_editor;
 mod share_links;
 mod sharing;

@@ -214,10 +214,8 @@ impl AlbumDelivery<'_> {
         let report = match report_of_new_image {
             Some(report) => report,
             None => {
-                let warning = self.sharer.expiry_warning(&file, path.display().to_string()).await?;
-                let mut report = SharedImage::new(&file, path.display().to_string(), path);
-                report.warnings.extend(warning);
-                report
+                let (expires, _) = self.sharer.expiry_and_terms(&file).await?;
+                SharedImage::new(&file, path.display().to_string(), path, expires)
             }
         };
         let mut sealed = SealedImage { file, report, metadata };

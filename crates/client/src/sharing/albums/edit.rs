@@ -317,7 +317,7 @@ impl AlbumContext<'_> {
             ..Changes::default()
         };
         let mut replaced = Vec::new();
-        let added = self.seal_images(&edit.add, removed_images, &mut changes, &mut replaced).await?;
+        let mut added = self.seal_images(&edit.add, removed_images, &mut changes, &mut replaced).await?;
         if !album_existed && added.is_empty() {
             // Every image failed, so do not create an empty album.
             return Ok(());
@@ -339,6 +339,9 @@ impl AlbumContext<'_> {
         let earlier = self.earlier_access(&sharing_plan, &just_sealed).await?;
         let restored = self.announce_restored_grants(&sharing_plan, &earlier);
         self.inherit_expiries(&sharing_plan, &just_sealed).await?;
+        for (id, image) in added.iter_mut().filter(|(id, _)| just_sealed.contains(id)) {
+            image.report.expires = sharing_plan.expiries.get(id).copied();
+        }
         self.restrict(&sharing_plan).await?;
         for removal in replaced {
             sharer.report_removal(removal);

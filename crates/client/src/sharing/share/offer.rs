@@ -3,21 +3,23 @@
 //! The catalog is the local list of the user's sealed images. If it shows that an original was sealed before, the
 //! existing file is reused, and the recipients' quotas (their numbers of views) are set in the cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf, absolute};
 
 use bytes::Bytes;
 use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::inbox::InboxResponse;
-use image_cloud_base::protocol::user::User;
+use image_cloud_base::protocol::rights::UnwrappedAccessTerms;
+use image_cloud_base::protocol::user::{UnixMillis, User};
 use image_cloud_base::time::{now, unix_millis};
 use image_cloud_image::{ImageFileFormat, detect_corruption};
 use parking_lot::Mutex;
+use tokio::sync::OnceCell;
 
 use super::earlier_access::EarlierAccess;
 use super::error::quote;
-use super::restored_access::{Holder, PhotoAccess};
+use super::restored_access::{Holder, PhotoAccess, other_copy_warning};
 use super::{
     ClusterStorage, ImageSource, SentOffer, ShareError, ShareWarning, SharedImage, Sharer, blocking, is_rejection,
 };
@@ -54,9 +56,22 @@ pub struct SealedImage {
     pub metadata: PreviewMetadata,
 }
 
+/// What the images of one share have in common.
+struct Offers<'a> {
+    images: &'a [ImageSource],
+    recipients: &'a [(User, u64)],
+    quotas: BTreeMap<UserId, u64>,
+    index: SealedImageIndex,
+    earlier: &'a EarlierAccess<'a>,
+    /// The existing files that have been used so far, even if a later step failed.
+    reused: Mutex<Vec<ImageId>>,
+    planned_reuse: OnceCell<BTreeSet<ImageId>>,
+}
+
 impl SharedImage {
     /// Describes an image that was already sealed and has no offers yet.
-    pub(in crate::sharing) fn new(file: &SealedImageFile, input: String, path: PathBuf) -> SharedImage {
+    pub(crate) fn new(file: &SealedImageFile, input: String, path: PathBuf, expires: Option<UnixMillis>) -> Self {
+        let warning = has_passed(expires).then(|| ShareWarning::Expired { image: input.clone() });
         SharedImage {
             image: file.image,
             input,
@@ -64,9 +79,9 @@ impl SharedImage {
             file_bytes: file.bytes.len(),
             encryption: None,
             offers: Vec::new(),
-            expires: None,
+            expires,
             is_stored: false,
-            warnings: Vec::new(),
+            warnings: Vec::from_iter(warning),
         }
     }
 }
@@ -82,10 +97,9 @@ impl Sharer<'_> {
     ) -> Result<(), ShareError> {
         let index = SealedImageIndex::new(catalog.all()?);
         let quotas: BTreeMap<UserId, u64> = recipients.iter().map(|(user, views)| (user.id, *views)).collect();
-        let reused: Mutex<Vec<ImageId>> = Mutex::default();
-        let share = async |source: &ImageSource| {
-            self.seal_and_offer_one(source, recipients, &quotas, &index, earlier, &reused).await
-        };
+        let reused = Mutex::default();
+        let batch = Offers { images, recipients, quotas, index, earlier, reused, planned_reuse: OnceCell::new() };
+        let share = async |source: &ImageSource| self.share_one(source, &batch).await;
         let on_result = |source: &ImageSource, result: Result<SharedImage, ShareError>| match result {
             Ok(report) => self.report_image(report),
             Err(error) => self.fail(Some(source.label()), error),
@@ -95,21 +109,13 @@ impl Sharer<'_> {
         // A reused image may be in an album. Record that it was also shared directly, even if the batch stopped early,
         // so that a removal from the album does not revoke these views.
         let names: Vec<&str> = recipients.iter().map(|(user, _)| user.name.as_str()).collect();
-        let record_result = self.session.identity.record_direct_shares(&reused.into_inner(), &names);
+        let record_result = self.session.identity.record_direct_shares(&batch.reused.into_inner(), &names);
         share_result?;
         Ok(record_result?)
     }
 
-    /// Shares one image. If an existing sealed file is used, adds the image to `reused`, even if a later step fails.
-    async fn seal_and_offer_one(
-        &self,
-        source: &ImageSource,
-        recipients: &[(User, u64)],
-        quotas: &BTreeMap<UserId, u64>,
-        index: &SealedImageIndex,
-        earlier: &EarlierAccess<'_>,
-        reused: &Mutex<Vec<ImageId>>,
-    ) -> Result<SharedImage, ShareError> {
+    async fn share_one(&self, source: &ImageSource, batch: &Offers<'_>) -> Result<SharedImage, ShareError> {
+        let Offers { recipients, quotas, index, earlier, reused, .. } = batch;
         // Images with the same output path are saved one at a time, so they are numbered in order.
         let output_path_guard = self.lock_output_path(source).await;
         let contents = source.read(&self.request.limits).await?;
@@ -124,7 +130,10 @@ impl Sharer<'_> {
             photo = earlier.of_sealed(sealed.file.image).await?;
         }
         // Warn first, because the views may be set even if the share then fails or is interrupted.
-        self.warn_about_restored_access(&photo, recipients, &mut sealed.report);
+        for warning in self.warnings_for(&photo, &sealed.report, batch).await {
+            self.warn(warning.clone());
+            sealed.report.warnings.push(warning);
+        }
         if is_reused {
             reused.lock().push(sealed.file.image);
             self.session.set_quotas(&sealed.file, quotas).await?;
@@ -135,15 +144,39 @@ impl Sharer<'_> {
         }
     }
 
-    fn warn_about_restored_access(&self, photo: &PhotoAccess, recipients: &[(User, u64)], report: &mut SharedImage) {
+    /// Describes the access that sharing `image` gives back, and the access that outlasts its expiry.
+    async fn warnings_for(&self, photo: &PhotoAccess, image: &SharedImage, batch: &Offers<'_>) -> Vec<ShareWarning> {
         let owner = self.session.identity.name();
-        for (user, _) in recipients.iter().filter(|(_, views)| *views > 0) {
-            if let Some(restriction) = photo.lifted_restriction(report.image, &Holder::User(user.id), &user.name) {
-                let warning = restriction.user_warning(&user.name, report.image, &report.input, owner);
-                self.warn(warning.clone());
-                report.warnings.push(warning);
+        let mut warnings = Vec::new();
+        for (user, views) in batch.recipients {
+            let restriction = photo.lifted_restriction(image.image, &Holder::User(user.id), &user.name);
+            if let Some(restriction) = restriction.filter(|_| *views > 0) {
+                warnings.push(restriction.user_warning(&user.name, image.image, &image.input, owner));
+            }
+            if self.request.expires_in.is_none() {
+                continue;
+            }
+            for copy in photo.copies_open_to(user).filter(|copy| *copy != image.image) {
+                let reused = batch.planned_reuse.get_or_init(|| self.plan_reuse(batch)).await;
+                if !reused.contains(&copy) {
+                    warnings.push(other_copy_warning(&user.name, copy, &image.input, owner));
+                }
             }
         }
+        warnings
+    }
+
+    /// Returns the files that the whole batch reuses. Identical inputs have several, which must not warn of each other.
+    async fn plan_reuse(&self, batch: &Offers<'_>) -> BTreeSet<ImageId> {
+        let rehearsal = Sharer::new(self.session, self.request, &|_event| ());
+        let claim = async |source: &ImageSource| {
+            let hash = OriginalImageHash::from_bytes(&source.read(&self.request.limits).await?);
+            let found = rehearsal.claim_reusable_file(source, batch.index.get(&hash), &batch.quotas).await?;
+            Ok(found.map(|(file, ..)| file.image))
+        };
+        // A failure can only cause a needless warning.
+        let results = rehearsal.for_each(batch.images, claim).await.unwrap_or_default();
+        results.into_iter().filter_map(|result| result.ok().flatten()).collect()
     }
 
     /// Returns the sealed file for `source`. A new file has `quotas` in its header. For a reused file, the caller must
@@ -162,8 +195,8 @@ impl Sharer<'_> {
             return self.adopt_sealed_input(source, file).await;
         }
         let hash = OriginalImageHash::from_bytes(&contents);
-        let mut sealed = match self.claim_reusable_file(source, index.get(&hash)).await? {
-            Some((file, path)) => self.add_to_catalog(source, file, path, Some(hash))?,
+        let mut sealed = match self.claim_reusable_file(source, index.get(&hash), quotas).await? {
+            Some((file, path, expires)) => self.add_to_catalog(source, file, path, expires, Some(hash))?,
             None => self.seal(source, &contents, quotas, hash).await?,
         };
         if let Some(kind) = self.request.preview {
@@ -188,10 +221,9 @@ impl Sharer<'_> {
         let bytes = self.session.seal_locally((&source.name, original), quotas, &options, limits).await?;
         let file = SealedImageFile::parse(bytes, limits.clone())?;
         let path = self.save(source, &file)?;
-        let mut sealed = self.add_to_catalog(source, file, path, Some(hash))?;
+        let mut sealed = self.add_to_catalog(source, file, path, expires, Some(hash))?;
 
         sealed.report.encryption = Some((original.len(), now().since(start)));
-        sealed.report.expires = expires;
         if let Some(damage) = detect_corruption(original) {
             sealed.report.warnings.push(ShareWarning::Corrupt { image: source.label(), damage: damage.to_string() });
         }
@@ -216,7 +248,7 @@ impl Sharer<'_> {
         if self.request.expires_in.is_some() {
             return Err(ShareError::ExpiryOfEncrypted { image: source.label() });
         }
-        let warning = self.expiry_warning(&file, source.label()).await?;
+        let (expires, _) = self.expiry_and_terms(&file).await?;
         let entry = self.session.identity.catalog_entry(file.image)?;
         // The image needs a file on disk: the input itself, an identical file from the catalog, or else a new one.
         let path = if let Some(input_path) = source.path() {
@@ -229,18 +261,7 @@ impl Sharer<'_> {
             self.save(source, &file)?
         };
         let unknown_original = None;
-        let mut sealed = self.add_to_catalog(source, file, path, unknown_original)?;
-        sealed.report.warnings.extend(warning);
-        Ok(sealed)
-    }
-
-    /// Returns a warning if the image's permissions have expired. Fails if the user does not own the image.
-    pub async fn expiry_warning(
-        &self,
-        file: &SealedImageFile,
-        image_label: String,
-    ) -> Result<Option<ShareWarning>, ShareError> {
-        if self.is_expired(file).await? { Ok(Some(ShareWarning::Expired { image: image_label })) } else { Ok(None) }
+        self.add_to_catalog(source, file, path, expires, unknown_original)
     }
 
     /// Claims a usable file among `candidates`, the images sealed from the same original. Looks only where a new file
@@ -249,11 +270,11 @@ impl Sharer<'_> {
         &self,
         source: &ImageSource,
         candidates: &[CatalogEntry],
-    ) -> Result<Option<(SealedImageFile, PathBuf)>, ShareError> {
+        quotas: &BTreeMap<UserId, u64>,
+    ) -> Result<Option<(SealedImageFile, PathBuf, Option<UnixMillis>)>, ShareError> {
         // Any other destination was named by the user, who expects a new file there.
         let OutputDestination::Numbered(default_path) = &source.destination else { return Ok(None) };
-        // The expiry is part of a sealed file's header, so a request with an expiry needs a new file.
-        if candidates.is_empty() || self.request.expires_in.is_some() {
+        if candidates.is_empty() {
             return Ok(None);
         }
         for path in reusable_paths(default_path, &source.name, candidates) {
@@ -267,12 +288,16 @@ impl Sharer<'_> {
             if !is_first_claim {
                 continue;
             }
-            match self.is_expired(&file).await {
-                Ok(false) => return Ok(Some((file, path))),
-                Ok(true) => continue,
+            let (expires, terms) = match self.expiry_and_terms(&file).await {
+                Ok(found) => found,
                 // The cluster no longer accepts this file, e.g. because its key was retired.
                 Err(error) if is_rejection(&error) => continue,
                 Err(error) => return Err(error.into()),
+            };
+            let names_all = quotas.keys().all(|user| terms.rights.contains_key(user));
+            let is_repeat = names_all && expires == terms.expires && self.request.is_close_to_expiry(expires);
+            if !has_passed(expires) && (self.request.expires_in.is_none() || is_repeat) {
+                return Ok(Some((file, path, expires)));
             }
         }
         Ok(None)
@@ -298,13 +323,13 @@ impl Sharer<'_> {
         found == Some(image)
     }
 
-    /// Whether the permissions of the user's image have expired. Fails if the user does not own the image.
-    async fn is_expired(&self, file: &SealedImageFile) -> Result<bool, SharingError> {
+    /// Returns an image's current expiry, and the terms in its header. Fails if the user does not own the image.
+    pub async fn expiry_and_terms(
+        &self,
+        file: &SealedImageFile,
+    ) -> Result<(Option<UnixMillis>, UnwrappedAccessTerms), SharingError> {
         let info = self.session.current_rights(file).await?;
-        if info.owned.is_none() {
-            return Err(SharingError::NotTheOwner);
-        }
-        Ok(info.expires.is_some_and(|expires| expires.0 <= unix_millis()))
+        Ok((info.expires, info.owned.ok_or(SharingError::NotTheOwner)?.terms))
     }
 
     /// Records the file's current path, from which `client serve` serves it. A known image keeps its name.
@@ -313,6 +338,7 @@ impl Sharer<'_> {
         source: &ImageSource,
         file: SealedImageFile,
         path: PathBuf,
+        expires: Option<UnixMillis>,
         original: Option<OriginalImageHash>,
     ) -> Result<SealedImage, ShareError> {
         let identity = &self.session.identity;
@@ -322,7 +348,7 @@ impl Sharer<'_> {
         };
         let entry = file.to_catalog_entry(name.clone(), absolute(&path).ok());
         identity.save_catalog_entry(&CatalogEntry { original, ..entry })?;
-        let report = SharedImage::new(&file, source.label(), path);
+        let report = SharedImage::new(&file, source.label(), path, expires);
         Ok(SealedImage { file, report, metadata: PreviewMetadata { name: Some(name), ..PreviewMetadata::default() } })
     }
 
@@ -377,6 +403,10 @@ impl Sharer<'_> {
         let retry = format!("client share {file} --to {to} --user {user}");
         ShareError::NotOffered { file: report.file, retry, source: Box::new(error) }
     }
+}
+
+fn has_passed(expires: Option<UnixMillis>) -> bool {
+    expires.is_some_and(|expires| expires.0 <= unix_millis())
 }
 
 /// Returns the paths at which to look for an earlier sealed file: `default_path`, followed by its variants

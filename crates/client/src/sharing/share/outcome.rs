@@ -155,6 +155,8 @@ pub enum ShareWarning {
     LinkListNotUpdated { link: u64, reason: String },
     /// A share gave back access that the owner had taken away. `message` includes the command that undoes it.
     AccessRestored { message: String },
+    /// A recipient can open another copy of a photo that was shared with an expiry. `message` says how to revoke it.
+    OtherCopyOpen { message: String },
     /// An album edit skipped or removed a duplicate, or may have added an edit of another image.
     AlbumDuplicate { message: String },
 }
@@ -226,9 +228,9 @@ impl fmt::Display for ShareWarning {
                 quote(image)
             ),
             ShareWarning::StillRevoked { reason } => formatter.write_str(reason),
-            ShareWarning::AccessRestored { message } | ShareWarning::AlbumDuplicate { message } => {
-                formatter.write_str(message)
-            }
+            ShareWarning::AccessRestored { message }
+            | ShareWarning::OtherCopyOpen { message }
+            | ShareWarning::AlbumDuplicate { message } => formatter.write_str(message),
             ShareWarning::LinkListNotUpdated { link, reason } => {
                 write!(formatter, "removed images no longer open, but link {link} still has their names: {reason}")
             }

@@ -53,6 +53,12 @@ impl ShareRequest {
         self.expires_in.map(|delay| UnixMillis(unix_millis().saturating_add(millis(delay))))
     }
 
+    /// Whether `expires` is the requested expiry, or at most a tenth sooner: 17 hours to resume a share for a week.
+    pub(super) fn is_close_to_expiry(&self, expires: Option<UnixMillis>) -> bool {
+        let shortfall_ms = self.expiry().zip(expires).and_then(|(requested, actual)| requested.0.checked_sub(actual.0));
+        shortfall_ms.zip(self.expires_in).is_some_and(|(shortfall_ms, delay)| shortfall_ms <= millis(delay) / 10)
+    }
+
     /// Returns the expiry of a link that is created now.
     pub(in crate::sharing) fn link_expiry(&self, cluster_time: UnixMillis) -> UnixMillis {
         let ttl_ms = millis(self.expires_in.unwrap_or(DEFAULT_LINK_TTL));

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::rights::ViewBalance;
+use image_cloud_base::protocol::user::User;
 
 use super::{ShareWarning, SharedLink, quote};
 use crate::sharing::batch::id_prefix;
@@ -70,6 +71,18 @@ impl PhotoAccess {
             _ => None,
         }
     }
+
+    /// Returns the copies that the user, or a share link with the same name, can open.
+    pub fn copies_open_to(&self, user: &User) -> impl Iterator<Item = ImageId> {
+        let holders = BTreeSet::from([Holder::User(user.id), Holder::Link(fold_name(&user.name))]);
+        self.copies.iter().filter(move |(_, copy)| !copy.open_to.is_disjoint(&holders)).map(|(image, _)| *image)
+    }
+}
+
+pub fn other_copy_warning(user: &str, copy: ImageId, label: &str, owner: &str) -> ShareWarning {
+    let command = format!("client revoke {} {} --user {}", id_prefix(copy), quote(user), quote(owner));
+    let hint = format!("if that copy should end too, run `{command}`");
+    ShareWarning::OtherCopyOpen { message: format!("{user} can also open another copy of {label}; hint: {hint}") }
 }
 
 /// Whether the owner revoked a permission or set its views to zero. `note` is the balance after the owner's latest

@@ -3,11 +3,13 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use image_cloud_base::protocol::inbox::INBOX_ITEM_TTL_MS;
+use image_cloud_base::time::unix_millis;
 use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::sharing::batch::{BatchInputs, is_pipe};
 use image_cloud_client::sharing::output_file::{OutputDestination, default_sealed_name};
 use image_cloud_client::sharing::{
-    ClusterStorage, ImageSource, LinkRecipient, ShareEvent, ShareRequest, parse_display_name,
+    ClusterStorage, ImageSource, LinkRecipient, ShareEvent, ShareRequest, SharedImage, parse_display_name,
 };
 use image_cloud_image::PreviewKind;
 
@@ -49,7 +51,7 @@ Examples:
 
 Encrypts each image on this machine, saves it next to the original as locked_NAME.png, and offers it for 30 days. \
 The cluster stores a copy that only the recipients can open, so this machine can be offline when they fetch it. An \
-image that you have already encrypted is offered as is, even if you specify its original.")]
+image that you have already encrypted is offered as is, even if you specify its original, unless --expires differs.")]
 pub struct ShareArguments {
     #[command(flatten)]
     pub images: InputImagesArgument,
@@ -128,22 +130,23 @@ pub async fn run(
     let should_be_quick = images.len() == 1 && request.links.is_empty();
     let outcome = if should_be_quick { with_slow_notice(bar, &session.cluster, share).await? } else { share.await? };
 
-    let is_last_image_stored = outcome.images.last().map(|image| image.is_stored);
+    let availability = describe_availability(&outcome.images);
     printer.finish(outcome, images.len())?;
-    if let Some(is_stored) = is_last_image_stored {
-        notify_availability(is_stored, target);
+    if let Some(text) = availability {
+        notify(with_user_flag(&text, target.user.as_deref()));
     }
     Ok(())
 }
 
 /// Explains when recipients can fetch the images, which depends on whether the cluster stores them.
-fn notify_availability(is_stored: bool, target: &ClusterConnectionArguments) {
-    if is_stored {
-        notify("stored in the cluster for 30 days; recipients can fetch the images while this machine is offline");
-    } else {
-        let text = "recipients can fetch the images while `client serve` is running";
-        notify(with_user_flag(text, target.user.as_deref()));
+fn describe_availability(images: &[SharedImage]) -> Option<String> {
+    if !images.last()?.is_stored {
+        return Some("recipients can fetch the images while `client serve` is running".to_owned());
     }
+    let offer_end = unix_millis() + INBOX_ITEM_TTL_MS;
+    let expires_sooner = images.iter().filter_map(|image| image.expires).any(|expires| expires.0 < offer_end);
+    let period = if expires_sooner { "" } else { " for 30 days" };
+    Some(format!("stored in the cluster{period}; recipients can fetch the images while this machine is offline"))
 }
 
 /// Returns the images to share. Without `output`, each is encrypted next to its original.

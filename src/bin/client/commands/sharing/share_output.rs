@@ -155,6 +155,8 @@ impl<'a> SharePrinter<'a> {
                     .warnings(extension_warning(&OutputDestination::New(shared.file.clone())))
             }
         };
+        let expiry = shared.expires.map(|expires| format!("; permissions expire at {}", format_date(expires)));
+        let report = report.append(&expiry.unwrap_or_default());
         let names: Vec<&str> = shared.offers.iter().map(|offer| offer.user.as_str()).collect();
         if names.is_empty() { report } else { report.append(&format!("; offered to {}", names.join(", "))) }
     }
