@@ -140,8 +140,8 @@ async fn idle_demo_renews_its_loads_after_the_user_has_cleared_them() {
     let _shared = testkit::HOST_LOCK.read().await;
     let (browser, sandbox) = (WebDriverBrowser::start().await, DemoSandbox::new());
     let _demo = open_live_page(&browser, &sandbox, "--clients 1 --requests 1 --failures none").await;
-    browser.wait_for_text("#nodes", "includes 0.20 simulated").await;
-    for (button, load) in [("add-load-2", "includes 5.20 simulated"), ("heal", "includes 0.20 simulated")] {
+    browser.wait_for_text("#nodes", "includes 0.20 added").await;
+    for (button, load) in [("add-load-2", "includes 5.20 added"), ("heal", "includes 0.20 added")] {
         browser.find(By::Id(button)).await.unwrap().send_keys(Key::Enter + "").await.unwrap();
         browser.wait_for_text("#nodes", load).await;
     }

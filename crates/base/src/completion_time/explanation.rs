@@ -57,7 +57,7 @@ impl ExplainedChoice {
         Some(match (reason, agrees(by_load).then_some(by_load.reason)) {
             (OnlyCandidate, _) => "the only one available",
             (Trial, _) => "to measure its speed again",
-            (_, Some(Turn)) if chosen.load() == lowest_other => "in turn, equal loads",
+            (_, Some(Turn)) if chosen.load() == lowest_other => "in turn, tied for the lowest load",
             (_, Some(Turn)) if is_within_noise => "in turn; close loads count as equal",
             (_, Some(_)) if chosen.load() < lowest_other => "the least loaded",
             (_, Some(LessLoaded)) if is_within_noise => "fewer jobs; close loads count as equal",
@@ -108,7 +108,7 @@ mod tests {
         for (nodes, expected) in [
             (vec![idle, node(50, 0, 0.8), node(50, 0, 0.4)], "node 1, the least loaded (1: 0.00, 2: 0.80, 3: 0.40)"),
             (vec![cold(0), node(50, 0, 0.4)], "node 1, the least loaded (1: 0.00, 2: 0.40)"),
-            (vec![idle, idle], "node 1, in turn, equal loads (1: 0.00, 2: 0.00)"),
+            (vec![idle, idle], "node 1, in turn, tied for the lowest load (1: 0.00, 2: 0.00)"),
             (vec![node(50, 0, 0.2), idle], "node 1, in turn; close loads count as equal (1: 0.20, 2: 0.00)"),
             (
                 vec![node(50, 1, 0.0), node(50, 0, 0.2)],
@@ -146,7 +146,7 @@ mod tests {
             let lowest_other = nodes.iter().map(Candidate::load).min().unwrap();
             assert!(text.contains(&format!("{number}: {}.{:02}", load / 100, load % 100)), "{text}");
             assert!(!text.contains("least loaded") || load < lowest_other, "{text}");
-            assert!(!text.contains("equal loads") || load == lowest_other, "{text}");
+            assert!(!text.contains("tied") || load == lowest_other, "{text}");
             assert!(!text.contains("close loads") || load.abs_diff(lowest_other) < 25, "{text}");
             assert!(!text.contains("transfer") || links_differ, "{text}");
             assert!(!(text.contains("speed") || text.contains("fastest")) || speeds_differ || links_differ, "{text}");

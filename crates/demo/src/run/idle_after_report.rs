@@ -85,13 +85,13 @@ async fn inject_failures_and_print_events(prepared: &PreparedLoadTest, start_uni
 
         let loads = format_simulated_loads(prepared);
         let text = if let Some(screen) = &mut screen {
-            let status = format!("Simulated load: {loads}\n{run_totals}nodes {}", snapshot.compact_line());
+            let status = format!("Simulated and added load: {loads}\n{run_totals}nodes {}", snapshot.compact_line());
             screen.update(&events, &notice, &status, terminal::columns())
         } else if !events.is_empty() || elapsed >= next_state_line_at {
             next_state_line_at = elapsed + STATE_LINE_INTERVAL;
             let lines = format_events(&events);
             let at_s = seconds_since(start_unix_ms, observer.now_ms());
-            format!("{lines}{at_s:>6.1} s  nodes {}; simulated load: {loads}\n", snapshot.line())
+            format!("{lines}{at_s:>6.1} s  nodes {}; simulated and added load: {loads}\n", snapshot.line())
         } else {
             continue;
         };
@@ -199,8 +199,7 @@ mod tests {
 
     #[test]
     fn status_is_whole_at_any_width() {
-        let status =
-            "Simulated load: node 1 +0.80, node 2 +0.20\nrun: 244 req/s  nodes 1 unreachable  2*  3 Recovering";
+        let status = "Simulated and added load: node 1 +0.80, node 2 +0.20\nrun: 244 req/s  nodes 1 unreachable  2*  3 Recovering";
         for columns in 20..=80 {
             let mut screen = Screen::default();
             screen.update(&[], "", status, columns);

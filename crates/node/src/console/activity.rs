@@ -65,8 +65,8 @@ impl Activity {
         let counts = unshown_placements.values().map(ToString::to_string).collect::<Vec<_>>().join(", ");
         let placements = match unshown_placements.len() {
             0 => String::new(),
-            1 => format!("; placed {counts} on node {nodes}"),
-            _ => format!("; placed {counts} on nodes {nodes}"),
+            1 => format!("; clients sent {counts} to node {nodes}"),
+            _ => format!("; clients sent {counts} to nodes {nodes}"),
         };
         Some(format!("finished {}, load {load}{placements}", pluralize(unshown_finished, "job", "jobs")))
     }
@@ -98,7 +98,7 @@ mod tests {
             }
             activity.take_summary(MonotonicTime::from_millis(1000), NodeLoad::from_hundredths(125)).unwrap()
         };
-        assert_eq!(summarize(&[7, 7]), "finished 4 jobs, load 1.25; placed 2 on node 7");
-        assert_eq!(summarize(&[7, 5, 6, 5, 7, 5]), "finished 4 jobs, load 1.25; placed 3, 1, 2 on nodes 5, 6, 7");
+        assert_eq!(summarize(&[7, 7]), "finished 4 jobs, load 1.25; clients sent 2 to node 7");
+        assert_eq!(summarize(&[7, 5, 6, 5, 7, 5]), "finished 4 jobs, load 1.25; clients sent 3, 1, 2 to nodes 5, 6, 7");
     }
 }

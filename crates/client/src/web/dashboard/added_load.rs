@@ -1,4 +1,4 @@
-//! The dashboard's text about added load: simulated load that temporarily makes a node look busier than it is, and may
+//! The dashboard's text about added load: load that temporarily makes a node look busier than it is, and may
 //! cause a coordinator to transfer leadership.
 
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ const MAX_SECONDS_SHOWN: u64 = 120;
 /// Added load as displayed on the page.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct AddedLoadDisplay {
-    /// A note for each node that has added load, e.g. `load includes 5.00 simulated (118 s left)`.
+    /// A note for each node that has added load, e.g. `load includes 5.00 added (118 s left)`.
     pub added: BTreeMap<NodeId, String>,
     /// The countdown until the coordinator transfers leadership.
     pub transfer: Option<String>,
@@ -45,7 +45,7 @@ fn describe(AddedLoad { load, remaining_ms }: AddedLoad) -> String {
     } else {
         format!("{}\u{a0}min", seconds.div_ceil(60))
     };
-    format!("load includes {load} simulated ({left}\u{a0}left)")
+    format!("load includes {load} added ({left}\u{a0}left)")
 }
 
 #[cfg(test)]
@@ -55,7 +55,7 @@ mod tests {
     #[test]
     fn added_load_reads_as_a_part_of_the_load() {
         let note = |remaining_ms| describe(AddedLoad { load: 0.8.into(), remaining_ms }).replace('\u{a0}', " ");
-        assert_eq!(note(117_001), "load includes 0.80 simulated (118 s left)");
-        assert_eq!(note(3_582_000), "load includes 0.80 simulated (60 min left)");
+        assert_eq!(note(117_001), "load includes 0.80 added (118 s left)");
+        assert_eq!(note(3_582_000), "load includes 0.80 added (60 min left)");
     }
 }
