@@ -35,13 +35,13 @@ async fn warning_lists_ten_versions_with_the_same_contents_first_and_note_names_
         fs::write(fixture.path(&format!("all/other{seed}.png")), test_png(seed)).unwrap();
     }
     fixture.run_ok("share @all --recursive --to bob=2 --user alice").await;
-    let copy = share(&fixture, "best/z.png", 30, "--to bob=2").await;
+    let copy = share(&fixture, "best/z.png", 30, "--to bob=2 --expires 1d").await;
     share(&fixture, "trip/a.png", 30, "--to bob=2").await;
 
     let output = fixture.run_ok("revoke @trip/locked_a.png bob --user alice").await;
     let (warning, note) = output.split_once("note: ").expect(&output);
     let listed: Vec<&str> = warning.lines().filter(|line| line.contains("locked_")).collect();
-    assert!(listed.len() == 10 && listed[0].contains(&copy) && listed[0].contains("z.png"), "{output}");
+    assert!(listed.len() == 10 && listed[0].contains(&copy) && listed[0].contains("z.png, until "), "{output}");
     assert!(warning.contains("12 possible versions") && warning.contains("and 2 more"), "{output}");
     assert!(warning.contains("`client revoke ID bob --user alice`"), "{output}");
     assert!(note.contains("4 other images") && note.matches(".png").count() == 3, "{output}");
@@ -82,13 +82,18 @@ async fn check_follows_every_result_except_a_usage_error_or_an_outage() {
         assert!(!stderr.contains("can still open"), "{stderr}");
     }
 
+    let shell = fixture.cluster.client_command(&fixture.expand_args("shell --user alice"));
+    let output = shell.input("\nrevoke deleted/a.png bob\n").output_async().await;
+    assert!(output.stderr.starts_with(b"error: line 2: cannot read"), "{output:?}");
+
     let unknown_name = fixture.run_expecting(3, "revoke @trip/locked_a.png erin --user alice").await;
     assert_eq!(fixture.run_expecting(3, "images --to erin --user alice").await, unknown_name);
 
     fixture.cluster.kill(1);
     let stderr = fixture.run_expecting(4, "revoke @trip/locked_a.png bob --user alice --timeout 200ms").await;
     assert!(!stderr.contains("still open"), "{stderr}");
-    fixture.run_expecting(3, "revoke @deleted/a.png bob --user alice --timeout 200ms").await;
+    let stderr = fixture.run_expecting(3, "revoke @deleted/a.png bob --user alice --timeout 200ms").await;
+    assert!(stderr.contains("warning: cannot check"), "{stderr}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -13,7 +13,6 @@ mod support;
 use std::process::ExitCode;
 
 use image_cloud_base::cli::{exit_at_thread_limit, run_main};
-use image_cloud_base::diagnostic;
 use image_cloud_base::logging::filters_from_env;
 use image_cloud_base::platform::process::SignalKind;
 use image_cloud_base::task::spawn;
@@ -55,22 +54,15 @@ fn run() -> ExitCode {
     };
 
     let format = cli.format;
-    let report = move |error: &CommandError| {
-        if let Some(line) = error.render(format) {
-            diagnostic!("{line}");
-        }
-    };
-    exit_at_thread_limit(move |message| report(&CommandError::new(CliExitCode::Failure, message)));
+    let report = move |error: CommandError| error.print("", format);
+    exit_at_thread_limit(move |message| drop(report(CommandError::new(CliExitCode::Failure, message))));
     let result = match tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build() {
         Ok(runtime) => runtime.block_on(run_until_interrupted(cli)),
         Err(error) => Err(CommandError::new(CliExitCode::Failure, format!("cannot start the async runtime: {error}"))),
     };
     match result {
         Ok(()) => CliExitCode::Success.into(),
-        Err(error) => {
-            report(&error);
-            error.exit.into()
-        }
+        Err(error) => report(error).exit.into(),
     }
 }
 

@@ -8,7 +8,6 @@ use std::io::{self, BufRead, Read};
 use std::path::PathBuf;
 
 use image_cloud_base::cli::ShellSyntax;
-use image_cloud_base::diagnostic;
 use image_cloud_base::output::write_diagnostic;
 use image_cloud_base::platform::fs::os_string_from_bytes;
 use image_cloud_base::terminal::StandardStream;
@@ -128,7 +127,10 @@ impl Shell {
     async fn run(&self, line: &[u8], prefix: &str) -> ShellLineOutcome {
         let mut words = match split_words(line, ShellSyntax::NATIVE) {
             Ok(words) => words,
-            Err(message) => return report_failure(CommandError::new(CliExitCode::Usage, message), prefix, self.format),
+            Err(message) => {
+                CommandError::new(CliExitCode::Usage, message).print(prefix, self.format);
+                return ShellLineOutcome::Failed(CliExitCode::Usage);
+            }
         };
         // The parser expects the program name first. A line may omit it, or include it as the documentation does.
         if words.first().is_none_or(|word| word != "client") {
@@ -142,15 +144,15 @@ impl Shell {
         }
 
         warn_about_split_list(&words);
-        let cli = match args::parse_with(self.cli_definition.clone(), words) {
+        let mut cli = match args::parse_with(self.cli_definition.clone(), words) {
             Ok(cli) => cli,
             Err(error) => return self.print_help_or_usage_error(&error, prefix),
         };
-        let format = cli.format;
+        cli.target.error_prefix = prefix.to_owned();
         let result = Box::pin(cli.command.run(&cli.target, Reporter { is_json: cli.json })).await;
         match result {
             Ok(()) => ShellLineOutcome::Done,
-            Err(error) => report_failure(error, prefix, format),
+            Err(error) => ShellLineOutcome::Failed(error.print(prefix, cli.format).exit),
         }
     }
 
@@ -168,15 +170,6 @@ impl Shell {
         }
         ShellLineOutcome::Done
     }
-}
-
-/// Prints `error` with `prefix` before its message, and returns the outcome of the failed line.
-fn report_failure(mut error: CommandError, prefix: &str, format: OutputFormat) -> ShellLineOutcome {
-    error.message = error.message.map(|text| format!("{prefix}{text}"));
-    if let Some(line) = error.render(format) {
-        diagnostic!("{line}");
-    }
-    ShellLineOutcome::Failed(error.exit)
 }
 
 /// Splits a line into arguments, or returns an error message.

@@ -5,11 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use image_cloud_base::id::ImageId;
+use image_cloud_base::protocol::sharing_api::OwnedImage;
+use image_cloud_base::time::format_local;
 use image_cloud_base::units::format::{format_list, pluralize};
 use image_cloud_image::ImageSizeLimits;
 
 use super::batch::{InputPhotos, id_prefix, stem};
-use super::open_images::{Recipient, find_recipients, open_images, with_views};
+use super::open_images::{Recipient, Recipients, find_recipients, open_images, with_views};
 use super::share::quote;
 use super::{SharingError, UserSession};
 use crate::keystore::CatalogEntry;
@@ -28,7 +30,11 @@ pub async fn check_remaining_access(
     selected: &BTreeSet<ImageId>,
     limits: &ImageSizeLimits,
 ) -> Result<Vec<String>, SharingError> {
-    let recipients = find_recipients(owner, name).await?;
+    let recipients = match find_recipients(owner, name).await {
+        Err(SharingError::NoSuchUser { .. }) => return Ok(Vec::new()),
+        Ok(recipients) if recipients.is_empty() => return Ok(Vec::new()),
+        result => result?,
+    };
     for record in photos.sealed.union(selected).filter_map(|image| owner.identity.current_or_retired_entry(*image)) {
         photos.stems.insert(stem(Path::new(&record.name)));
         photos.hashes.extend(record.original);
@@ -51,49 +57,51 @@ pub async fn check_remaining_access(
     for record in &catalog {
         let Some(image) = open.remove(&record.image) else { continue };
         if has_same_contents(record) || has_same_name(record) {
-            versions.push((record, with_views(&recipients, image)));
+            versions.push((record, image));
         } else {
             others.push(format!("{} ({})", record.name, id_prefix(record.image)));
         }
     }
-    // The rest were encrypted on another computer, so their names are unknown.
+    // The rest have no readable record, e.g. because they were encrypted on another computer.
     others.extend(open.into_keys().map(id_prefix));
 
-    // The user may have typed a link's number, which selects only that link in a command.
-    let named = name.and(recipients.values().min_by_key(|recipient| &recipient.link));
+    // A typed number would select only one link in a command, so use the name, preferably as the user spells it.
+    let named = name.and(recipients.values().min_by_key(|recipient| recipient.link.is_some()));
     let name = named.map(|recipient| recipient.name.as_str());
     let subject = name.unwrap_or("recipients");
     let list_command = name.map_or("client images".to_owned(), |name| format!("client images --to {}", quote(name)));
     let mut messages = Vec::new();
     if !versions.is_empty() {
-        messages.push(format!("warning: {subject} can still open {}", describe_versions(&versions, name)));
+        messages.push(format!("warning: {subject} can still open {}", describe_versions(&versions, &recipients, name)));
     }
     if !others.is_empty() {
         let count = pluralize(others.len() as u64, "other image", "other images");
         let names = abbreviate(&others, MAX_NAMED_OTHERS, ", ");
-        messages.push(format!("note: {subject} can still open {count}: {names}; hint: run `{list_command}`"));
+        messages.push(format!("note: {subject} can still open {count}: {names}; hint: see `{list_command}`"));
     }
     if list.unchecked > 0 {
         let count = pluralize(list.unchecked, "image was", "images were");
-        messages.push(format!("note: {count} not checked; hint: run `{list_command}` to check all"));
+        messages.push(format!("note: {count} not checked; hint: `{list_command}` has no limit"));
     }
     messages.extend(records.error.map(|error| format!("warning: the check may have missed an image: {error}")));
     Ok(messages)
 }
 
-/// Lists the possible versions, each with the recipients that can open it, and ends with the command that closes one.
-fn describe_versions(versions: &[(&CatalogEntry, Vec<&Recipient>)], name: Option<&str>) -> String {
+/// Lists the possible versions, and ends with the command that closes one.
+fn describe_versions(versions: &[(&CatalogEntry, &OwnedImage)], holders: &Recipients, name: Option<&str>) -> String {
     let mut lines = Vec::new();
-    for (record, recipients) in versions {
+    for (record, image) in versions {
         // A recorded path may be on a drive that does not respond, so it is only displayed.
         let file = record.file.as_ref().map(|path| format!(" in {}", path.display()));
-        let link = recipients.iter().find_map(|each| each.link.as_ref()).map(|link| format!(" in share link {link}"));
-        lines.push(format!("{}  {}{}", id_prefix(record.image), record.name, link.or(file).unwrap_or_default()));
+        let link = with_views(holders, image).into_iter().find_map(|recipient| recipient.link.as_ref());
+        let location = link.map(|link| format!(" in share link {link}")).or(file).unwrap_or_default();
+        let expiry = image.expires.map(|expires| format!(", until {}", format_local(expires.0))).unwrap_or_default();
+        lines.push(format!("{}  {}{location}{expiry}", id_prefix(record.image), record.name));
     }
     // Several versions may include a different photo, so the owner must choose. Only its number identifies a link.
     let argument = |recipient: &&Recipient| quote(recipient.link.as_ref().unwrap_or(&recipient.name));
     let (id, arguments) = match versions {
-        [(record, recipients)] => (id_prefix(record.image), recipients.iter().map(argument).collect()),
+        [(record, image)] => (id_prefix(record.image), with_views(holders, image).iter().map(argument).collect()),
         _ => ("ID".to_owned(), Vec::from_iter(name.map(quote))),
     };
     let command = match name {
@@ -102,7 +110,7 @@ fn describe_versions(versions: &[(&CatalogEntry, Vec<&Recipient>)], name: Option
     };
     let count = pluralize(versions.len() as u64, "possible version", "possible versions");
     let lines = abbreviate(&lines, MAX_LISTED_VERSIONS, "\n  ");
-    format!("{count} (same contents or name):\n  {lines}\nhint: to close a version of the same photo, run {command}")
+    format!("{count} (same contents or name):\n  {lines}\nhint: if one is the same photo, close it by ID: {command}")
 }
 
 /// Joins the first `limit` items, and counts the others.

@@ -62,6 +62,9 @@ pub struct ClusterConnectionArguments {
     /// Whether standard error is reserved for JSON.
     #[arg(skip)]
     pub is_json: bool,
+    /// What `client shell` prints before the command's error, e.g. "line 3: ".
+    #[arg(skip)]
+    pub error_prefix: String,
     /// The hints that name the other clusters, once the command has chosen among several.
     #[arg(skip)]
     pub alternatives: Arc<OnceLock<String>>,

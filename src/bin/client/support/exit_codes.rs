@@ -10,10 +10,10 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use image_cloud_base::cli::{ShellSyntax, format_error};
-use image_cloud_base::exit_code;
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::problem_details::ProblemDetails;
 use image_cloud_base::terminal::{StandardStream, escape_for};
+use image_cloud_base::{diagnostic, exit_code};
 use image_cloud_client::ClientError;
 use image_cloud_client::api::CHECK_ADVICE;
 use image_cloud_client::api::describe_command_error;
@@ -172,6 +172,15 @@ impl CommandError {
             Err(error) => format!("; {}", without_hints(&error.to_string())),
         };
         CommandError { message: self.message.map(|message| insert_before_hints(&message, &detail)), ..self }
+    }
+
+    /// Prints the error with `prefix` before its message. Returns a silent error with the same exit code.
+    pub fn print(mut self, prefix: &str, format: OutputFormat) -> CommandError {
+        self.message = self.message.map(|text| format!("{prefix}{text}"));
+        if let Some(line) = self.render(format) {
+            diagnostic!("{line}");
+        }
+        CommandError::silent(self.exit)
     }
 
     /// Renders the error for stderr in the command's output format.

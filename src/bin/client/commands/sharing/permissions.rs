@@ -4,7 +4,6 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use image_cloud_base::diagnostic;
 use image_cloud_base::id::{ImageId, RequestId, UserId};
 use image_cloud_base::protocol::rights::{ImageRightsAction, MAX_VIEWS};
 use image_cloud_base::protocol::sharing_api::ImageRightsActionResponse;
@@ -13,9 +12,9 @@ use image_cloud_base::time::unix_millis;
 use image_cloud_base::units::format::pluralize;
 use image_cloud_base::units::parse::{integer_parser, parse_duration};
 use image_cloud_client::api::new_request_id;
+use image_cloud_client::sharing::UserSession;
 use image_cloud_client::sharing::batch::{InputPhotos, PermissionChange, PlannedImage, Scan, other_copies};
 use image_cloud_client::sharing::remaining_access::check_remaining_access;
-use image_cloud_client::sharing::{SharingError, UserSession};
 use tokio::sync::OnceCell;
 
 use crate::commands::sharing::view::format_views_left;
@@ -293,7 +292,7 @@ struct CommandState {
     selected: BTreeSet<ImageId>,
     /// The images to revoke from a share link instead of the user, with that link's ID and number.
     link_by_image: BTreeMap<ImageId, (UserId, u64)>,
-    /// Whether the latest change failed because the cluster was unavailable.
+    /// Whether the latest failed change found the cluster unavailable. A batch's exit code does not always tell.
     is_cluster_unavailable: Cell<bool>,
 }
 
@@ -368,30 +367,27 @@ impl<'a> PermissionCommand<'a> {
     /// Follows the `result` of taking access away with what `name`, or without a name anyone, can still open.
     async fn advise(&mut self, mut result: Result<(), CommandError>, name: Option<&str>) -> Result<(), CommandError> {
         let exit = result.as_ref().err().map(|error| error.exit);
-        // Inputs that select nothing can have the exit code of a usage error too.
+        // An empty directory or an ambiguous input has this exit code too, but selects nothing, and needs the check.
         let is_usage_error = exit == Some(CliExitCode::Usage) && !self.state.selected.is_empty();
-        if is_usage_error || exit == Some(CliExitCode::Unavailable) || self.state.is_cluster_unavailable.get() {
+        let is_unavailable = exit == Some(CliExitCode::Unavailable) || self.state.is_cluster_unavailable.get();
+        if is_usage_error || is_unavailable || matches!(self.session.get(), Some(Err(_))) {
             return result;
         }
         // An error must not wait for the check, except in JSON, where it is the last line of stderr.
-        if !self.target.is_json
-            && let Err(error) = &result
-            && let Some(text) = self.target.complete_hints(error.clone()).render(OutputFormat::Table)
-        {
-            diagnostic!("{text}");
-            result = Err(CommandError::silent(error.exit));
+        if !self.target.is_json {
+            let error_prefix = &self.target.error_prefix;
+            result = result.map_err(|error| self.target.complete_hints(error).print(error_prefix, OutputFormat::Table));
         }
         let photos = std::mem::take(&mut self.state.photos);
-        let Ok(session) = self.session().await else { return result };
-        match check_remaining_access(session, name, photos, &self.state.selected, &self.target.limits()).await {
-            Ok(messages) => {
-                for message in messages {
-                    notify(with_user_flag(&message, self.target.user.as_deref()));
-                }
-            }
-            // An unknown name can open nothing.
-            Err(SharingError::NoSuchUser { .. }) => {}
-            Err(error) => warn(format!("cannot check which images stay open: {error}")),
+        let check = async {
+            let session = self.session().await?;
+            Ok(check_remaining_access(session, name, photos, &self.state.selected, &self.target.limits()).await?)
+        };
+        let messages = check.await.unwrap_or_else(|error: CommandError| {
+            vec![format!("warning: cannot check which images stay open: {}", error.message.unwrap_or_default())]
+        });
+        for message in messages {
+            notify(with_user_flag(&message, self.target.user.as_deref()));
         }
         result
     }
@@ -435,7 +431,6 @@ impl<'a> PermissionCommand<'a> {
                 session.act_by_id(image_id, action, request_id, batch.inputs.limits()).await
             }
         };
-        self.state.is_cluster_unavailable.set(false);
         result.map_err(|error| {
             // Only a final rejection by a node proves that the change was not applied.
             let is_outcome_unknown = error.problem_code().is_none_or(|code| code.is_retryable());
