@@ -95,6 +95,10 @@ async fn expiry_is_reported_for_new_reused_encrypted_and_edited_files() {
         assert!(text.contains(&date) && !text.contains("30 days"), "{command}: {text}");
     }
 
+    // Such a file cannot be renewed, and a hint to do so would remove the expiry of the other copies.
+    let expired = fixture.run_ok("share @photo.png --to bob=1 --expires 0s -o @expired/ --user alice").await;
+    assert!(!expired.contains("--never"), "{expired}");
+
     fs::write(fixture.path("photo.png"), test_png(1)).unwrap();
     assert_eq!(run_json(&fixture, "album Trip @photo.png").await[0]["expires_unix_ms"], expiry, "an edit inherits it");
 }

@@ -1,7 +1,7 @@
 //! Answers the question "which of my images can this person open now?", from the cluster's permissions.
 //!
 //! A name stands for the user and every open share link that has it. An image is *open* if one of these recipients has
-//! views left, it has not expired by the cluster's clock, and its cluster key has not been retired.
+//! views left, it has not expired by the cluster's clock, and no local record shows that its key was retired.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -119,7 +119,7 @@ impl UserSession {
                 Some(Err(error)) if error.problem_code().is_none_or(|code| code.is_retryable()) => {
                     return Err(error.into());
                 }
-                // The entry is damaged, or only this request was refused.
+                // The entry is damaged, or only this request was refused. The other images are still listed.
                 None | Some(Err(_)) => list.unchecked += 1,
             }
         }

@@ -214,7 +214,7 @@ impl AlbumDelivery<'_> {
         let report = match report_of_new_image {
             Some(report) => report,
             None => {
-                let (expires, _) = self.sharer.expiry_and_terms(&file).await?;
+                let (expires, _) = self.sharer.own_rights(&file).await?;
                 SharedImage::new(&file, path.display().to_string(), path, expires)
             }
         };

@@ -26,12 +26,9 @@ mod scan;
 mod tests;
 
 pub use copies::PermissionChange;
-pub use error::BatchError;
-pub(crate) use error::is_temporary;
-pub(crate) use files::{
-    canonical, directory_of, is_same_directory, list_folder, read_intact, read_native_header, stem,
-};
-pub use files::{file_name, is_pipe, read_any_image, read_original, read_prefix};
+pub use error::{BatchError, is_temporary};
+pub(crate) use files::{canonical, directory_of, is_same_directory, list_folder, read_intact, read_native_header};
+pub use files::{file_name, is_pipe, read_any_image, read_original, read_prefix, stem};
 pub use inputs::{BatchInputs, FromFile};
 pub use other_kind::is_sealed_input;
 pub use outputs::BatchOutputs;

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf, absolute};
 use bytes::Bytes;
 use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::inbox::InboxResponse;
-use image_cloud_base::protocol::rights::UnwrappedAccessTerms;
+use image_cloud_base::protocol::sharing_api::OwnerDetails;
 use image_cloud_base::protocol::user::{UnixMillis, User};
 use image_cloud_base::time::{now, unix_millis};
 use image_cloud_image::{ImageFileFormat, detect_corruption};
@@ -65,7 +65,8 @@ struct Offers<'a> {
     earlier: &'a EarlierAccess<'a>,
     /// The existing files that have been used so far, even if a later step failed.
     reused: Mutex<Vec<ImageId>>,
-    planned_reuse: OnceCell<BTreeSet<ImageId>>,
+    /// The files that the inputs of each name will reuse.
+    planned_reuse: BTreeMap<&'a str, OnceCell<BTreeSet<ImageId>>>,
 }
 
 impl SharedImage {
@@ -97,8 +98,8 @@ impl Sharer<'_> {
     ) -> Result<(), ShareError> {
         let index = SealedImageIndex::new(catalog.all()?);
         let quotas: BTreeMap<UserId, u64> = recipients.iter().map(|(user, views)| (user.id, *views)).collect();
-        let reused = Mutex::default();
-        let batch = Offers { images, recipients, quotas, index, earlier, reused, planned_reuse: OnceCell::new() };
+        let planned_reuse = images.iter().map(|source| (source.name.as_str(), OnceCell::new())).collect();
+        let batch = Offers { images, recipients, quotas, index, earlier, reused: Mutex::default(), planned_reuse };
         let share = async |source: &ImageSource| self.share_one(source, &batch).await;
         let on_result = |source: &ImageSource, result: Result<SharedImage, ShareError>| match result {
             Ok(report) => self.report_image(report),
@@ -153,12 +154,8 @@ impl Sharer<'_> {
             if let Some(restriction) = restriction.filter(|_| *views > 0) {
                 warnings.push(restriction.user_warning(&user.name, image.image, &image.input, owner));
             }
-            if self.request.expires_in.is_none() {
-                continue;
-            }
             for copy in photo.copies_open_to(user).filter(|copy| *copy != image.image) {
-                let reused = batch.planned_reuse.get_or_init(|| self.plan_reuse(batch)).await;
-                if !reused.contains(&copy) {
+                if self.request.expires_in.is_some() && !self.reuses(copy, batch).await {
                     warnings.push(other_copy_warning(&user.name, copy, &image.input, owner));
                 }
             }
@@ -166,17 +163,22 @@ impl Sharer<'_> {
         warnings
     }
 
-    /// Returns the files that the whole batch reuses. Identical inputs have several, which must not warn of each other.
-    async fn plan_reuse(&self, batch: &Offers<'_>) -> BTreeSet<ImageId> {
-        let rehearsal = Sharer::new(self.session, self.request, &|_event| ());
-        let claim = async |source: &ImageSource| {
-            let hash = OriginalImageHash::from_bytes(&source.read(&self.request.limits).await?);
-            let found = rehearsal.claim_reusable_file(source, batch.index.get(&hash), &batch.quotas).await?;
-            Ok(found.map(|(file, ..)| file.image))
+    /// Whether the batch shares `copy` too, e.g. for an identical input. A failure only causes a needless warning.
+    async fn reuses(&self, copy: ImageId, batch: &Offers<'_>) -> bool {
+        let Ok(Some(entry)) = self.session.identity.catalog_entry(copy) else { return false };
+        let Some(planned) = batch.planned_reuse.get(entry.name.as_str()) else { return false };
+        let rehearse = async || {
+            let rehearsal = Sharer::new(self.session, self.request, &|_event| ());
+            let mut images = BTreeSet::new();
+            for source in batch.images.iter().filter(|source| source.name == entry.name) {
+                let Ok(contents) = source.read(&self.request.limits).await else { continue };
+                let candidates = batch.index.get(&OriginalImageHash::from_bytes(&contents));
+                let claim = rehearsal.claim_reusable_file(source, candidates, &batch.quotas).await;
+                images.extend(claim.ok().flatten().map(|(file, ..)| file.image));
+            }
+            images
         };
-        // A failure can only cause a needless warning.
-        let results = rehearsal.for_each(batch.images, claim).await.unwrap_or_default();
-        results.into_iter().filter_map(|result| result.ok().flatten()).collect()
+        planned.get_or_init(rehearse).await.contains(&copy)
     }
 
     /// Returns the sealed file for `source`. A new file has `quotas` in its header. For a reused file, the caller must
@@ -221,9 +223,11 @@ impl Sharer<'_> {
         let bytes = self.session.seal_locally((&source.name, original), quotas, &options, limits).await?;
         let file = SealedImageFile::parse(bytes, limits.clone())?;
         let path = self.save(source, &file)?;
-        let mut sealed = self.add_to_catalog(source, file, path, expires, Some(hash))?;
+        let mut sealed = self.add_to_catalog(source, file, path, None, Some(hash))?;
 
         sealed.report.encryption = Some((original.len(), now().since(start)));
+        // Set this afterwards, because the warning about an expired image advises a renewal, which its header forbids.
+        sealed.report.expires = expires;
         if let Some(damage) = detect_corruption(original) {
             sealed.report.warnings.push(ShareWarning::Corrupt { image: source.label(), damage: damage.to_string() });
         }
@@ -248,7 +252,7 @@ impl Sharer<'_> {
         if self.request.expires_in.is_some() {
             return Err(ShareError::ExpiryOfEncrypted { image: source.label() });
         }
-        let (expires, _) = self.expiry_and_terms(&file).await?;
+        let (expires, _) = self.own_rights(&file).await?;
         let entry = self.session.identity.catalog_entry(file.image)?;
         // The image needs a file on disk: the input itself, an identical file from the catalog, or else a new one.
         let path = if let Some(input_path) = source.path() {
@@ -260,8 +264,7 @@ impl Sharer<'_> {
         } else {
             self.save(source, &file)?
         };
-        let unknown_original = None;
-        self.add_to_catalog(source, file, path, expires, unknown_original)
+        self.add_to_catalog(source, file, path, expires, None)
     }
 
     /// Claims a usable file among `candidates`, the images sealed from the same original. Looks only where a new file
@@ -288,7 +291,7 @@ impl Sharer<'_> {
             if !is_first_claim {
                 continue;
             }
-            let (expires, terms) = match self.expiry_and_terms(&file).await {
+            let (expires, OwnerDetails { terms, .. }) = match self.own_rights(&file).await {
                 Ok(found) => found,
                 // The cluster no longer accepts this file, e.g. because its key was retired.
                 Err(error) if is_rejection(&error) => continue,
@@ -323,13 +326,10 @@ impl Sharer<'_> {
         found == Some(image)
     }
 
-    /// Returns an image's current expiry, and the terms in its header. Fails if the user does not own the image.
-    pub async fn expiry_and_terms(
-        &self,
-        file: &SealedImageFile,
-    ) -> Result<(Option<UnixMillis>, UnwrappedAccessTerms), SharingError> {
+    /// Returns an image's current expiry and permissions. Fails if the user does not own the image.
+    pub async fn own_rights(&self, file: &SealedImageFile) -> Result<(Option<UnixMillis>, OwnerDetails), SharingError> {
         let info = self.session.current_rights(file).await?;
-        Ok((info.expires, info.owned.ok_or(SharingError::NotTheOwner)?.terms))
+        Ok((info.expires, info.owned.ok_or(SharingError::NotTheOwner)?))
     }
 
     /// Records the file's current path, from which `client serve` serves it. A known image keeps its name.

@@ -53,7 +53,7 @@ impl ShareRequest {
         self.expires_in.map(|delay| UnixMillis(unix_millis().saturating_add(millis(delay))))
     }
 
-    /// Whether `expires` is the requested expiry, or at most a tenth sooner: 17 hours to resume a share for a week.
+    /// Whether `expires` is as requested, or at most a tenth sooner. A week's share can thus be resumed for 17 hours.
     pub(super) fn is_close_to_expiry(&self, expires: Option<UnixMillis>) -> bool {
         let shortfall_ms = self.expiry().zip(expires).and_then(|(requested, actual)| requested.0.checked_sub(actual.0));
         shortfall_ms.zip(self.expires_in).is_some_and(|(shortfall_ms, delay)| shortfall_ms <= millis(delay) / 10)

@@ -51,7 +51,8 @@ Examples:
 
 Encrypts each image on this machine, saves it next to the original as locked_NAME.png, and offers it for 30 days. \
 The cluster stores a copy that only the recipients can open, so this machine can be offline when they fetch it. An \
-image that you have already encrypted is offered as is, even if you specify its original, unless --expires differs.")]
+image that you have already encrypted is offered as is, even if you specify its original. With --expires, that applies \
+only if you repeat the same share.")]
 pub struct ShareArguments {
     #[command(flatten)]
     pub images: InputImagesArgument,
