@@ -166,7 +166,7 @@ async fn laptop_shows_kill_the_nodes_and_the_election_together() {
         }
         assert!(browser.fits_viewport_width().await);
     };
-    browser.wait_for_text("#nodes .leader", "simulated").await;
+    browser.wait_for_text("#nodes .leader", "added").await;
     assert_all_visible().await;
     let totals = area("#totals").await;
     assert!(totals.y + totals.height <= area("#age").await.y, "final results must not appear under \"Live\"");
