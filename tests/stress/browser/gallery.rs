@@ -278,13 +278,18 @@ async fn spending_view_requires_separate_confirmation(browser: &WebDriverBrowser
     run_script(browser, "document.querySelector('.tile').focus()").await;
     browser.hold_enter().await;
     browser.wait_for_text(".viewer", "Open this photo?").await;
-    let move_button_script = "const place = document.querySelector('.viewer-message .main').getBoundingClientRect();
-        document.querySelector('.viewer').close();
-        const { style } = document.querySelector('.tile');
-        Object.assign(style, { position: 'fixed', left: `${place.x}px`, top: `${place.y}px`, width: '40px' });";
-    run_script(browser, move_button_script).await;
-    let open_button = browser.find(By::Css(".tile")).await.unwrap();
-    browser.action_chain().double_click_element(&open_button).perform().await.unwrap();
+    // A style sheet outlasts the redraw of the grid. With the clock stopped, a slow double click is still one.
+    let move_tile_script = "const place = document.querySelector('.viewer-message .main').getBoundingClientRect();
+        const sheet = new CSSStyleSheet();
+        sheet.insertRule(`#received .tile { position: fixed; left: ${place.x}px; top: ${place.y}px; width: 40px; }`);
+        document.adoptedStyleSheets = [sheet];
+        addEventListener('click', (event) => { window.lastClicked = event.target.textContent; }, true);
+        performance.now = () => 0;";
+    run_script(browser, move_tile_script).await;
+    close_viewer(browser).await;
+    let tile = browser.find(By::Css(".tile")).await.unwrap();
+    browser.action_chain().double_click_element(&tile).perform().await.unwrap();
+    assert_eq!(run_script(browser, "return window.lastClicked").await, "Open photo");
     browser.wait_for_text(".viewer", "Open this photo?").await;
     assert_eq!(spent_views(fixture, "hands").await, 1);
 
