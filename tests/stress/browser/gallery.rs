@@ -278,7 +278,8 @@ async fn spending_view_requires_separate_confirmation(browser: &WebDriverBrowser
     run_script(browser, "document.querySelector('.tile').focus()").await;
     browser.hold_enter().await;
     browser.wait_for_text(".viewer", "Open this photo?").await;
-    // A style sheet outlasts the redraw of the grid. With the clock stopped, a slow double click is still one.
+    // Closing the viewer replaces the tile's element, so a style sheet positions it under the confirm button.
+    // The viewer ignores clicks for `CLICK_GUARD_MS`. Stop the clock, so that this time cannot pass on a busy machine.
     let move_tile_script = "const place = document.querySelector('.viewer-message .main').getBoundingClientRect();
         const sheet = new CSSStyleSheet();
         sheet.insertRule(`#received .tile { position: fixed; left: ${place.x}px; top: ${place.y}px; width: 40px; }`);
