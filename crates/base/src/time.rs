@@ -131,6 +131,11 @@ pub fn format_utc(unix_ms: u64) -> String {
     format_timestamp(unix_ms, "%Y-%m-%d %H:%M:%S %Z", TimeZone::UTC)
 }
 
+/// Formats a timestamp in UTC for a file name, e.g. `20261121-174909`.
+pub fn format_utc_compact(unix_ms: u64) -> String {
+    format_timestamp(unix_ms, "%Y%m%d-%H%M%S", TimeZone::UTC)
+}
+
 fn local_zone() -> TimeZone {
     // Containers may have no time zone configured.
     TimeZone::try_system().unwrap_or(TimeZone::UTC)

@@ -1,6 +1,7 @@
 //! Formats numbers and wraps text.
 
 pub use image_cloud_base::units::format::wrap_text;
+use indicatif::HumanCount;
 
 /// Formats a count with its noun: `1 node`, `3 nodes`.
 pub fn format_count(count: u64, noun: &str) -> String {
@@ -10,16 +11,7 @@ pub fn format_count(count: u64, noun: &str) -> String {
 
 /// Formats a number with thousands separators.
 pub fn format_thousands(number: u64) -> String {
-    let digits = number.to_string();
-    let mut text = String::new();
-    for (position, digit) in digits.chars().enumerate() {
-        let remaining_digits = digits.len() - position;
-        if position > 0 && remaining_digits.is_multiple_of(3) {
-            text.push(',');
-        }
-        text.push(digit);
-    }
-    text
+    HumanCount(number).to_string()
 }
 
 /// Formats a number with three significant digits, but at most two decimals.

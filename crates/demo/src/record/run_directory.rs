@@ -8,6 +8,7 @@ use anyhow::{Result, anyhow};
 use image_cloud_base::cli::format_warning;
 use image_cloud_base::diagnostic;
 use image_cloud_base::platform::fs::{link_directory, remove_dir_all, rename};
+use image_cloud_base::time::format_utc_compact;
 
 use super::request_csv::{self, RequestCsv};
 use super::settings::InputImageStats;
@@ -16,7 +17,6 @@ use super::settings::InputImageStats;
 const RUNS_DIR: &str = "runs";
 /// Marks `runs/latest` as a copy of a run, which the next run may delete.
 const COPY_MARKER_FILE: &str = ".copy";
-const SECONDS_PER_DAY: u64 = 86_400;
 
 /// The files written after the load for every report, complete or partial, in the order the report lists them.
 pub const REPORT_FILES: [&str; 7] =
@@ -29,13 +29,7 @@ pub(crate) const TAGGED_LOG_FILE: &str = "tagged.hlog";
 /// Returns a run ID: the UTC start time plus four hex digits that distinguish runs started in the same second.
 pub fn run_id(unix_ms: u64, pid: u32) -> String {
     let digest = blake3::hash(format!("{unix_ms} {pid}").as_bytes()).to_hex();
-    let unix_seconds = unix_ms / 1000;
-    let (year, month, day) = civil_from_days(unix_seconds / SECONDS_PER_DAY);
-    let second_of_day = unix_seconds % SECONDS_PER_DAY;
-    let hour = second_of_day / 3600;
-    let minute = second_of_day / 60 % 60;
-    let second = second_of_day % 60;
-    format!("{year:04}{month:02}{day:02}-{hour:02}{minute:02}{second:02}-{}", &digest[..4])
+    format!("{}-{}", format_utc_compact(unix_ms), &digest[..4])
 }
 
 /// Creates the run directory: the one the user specified, or a new one under `runs/`.
@@ -114,45 +108,6 @@ fn copy_contents(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Converts days since the Unix epoch to a Gregorian year, month and day.
-fn civil_from_days(days: u64) -> (u64, u64, u64) {
-    const DAYS_PER_400_YEARS: u64 = 146_097;
-
-    // The calendar repeats every 400 years, so whole cycles can be skipped.
-    let cycles = days / DAYS_PER_400_YEARS;
-    let mut days_left = days % DAYS_PER_400_YEARS;
-    let mut year = 1970 + 400 * cycles;
-    while days_left >= days_in_year(year) {
-        days_left -= days_in_year(year);
-        year += 1;
-    }
-
-    let mut month = 1;
-    while days_left >= days_in_month(year, month) {
-        days_left -= days_in_month(year, month);
-        month += 1;
-    }
-    let day_of_month = days_left + 1;
-    (year, month, day_of_month)
-}
-
-fn days_in_year(year: u64) -> u64 {
-    if is_leap_year(year) { 366 } else { 365 }
-}
-
-fn days_in_month(year: u64, month: u64) -> u64 {
-    match month {
-        2 if is_leap_year(year) => 29,
-        2 => 28,
-        4 | 6 | 9 | 11 => 30,
-        _ => 31,
-    }
-}
-
-fn is_leap_year(year: u64) -> bool {
-    if year.is_multiple_of(100) { year.is_multiple_of(400) } else { year.is_multiple_of(4) }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -161,8 +116,6 @@ mod tests {
     fn run_id_starts_with_utc_timestamp() {
         let time_of = |unix_ms| run_id(unix_ms, 1)[..15].to_owned();
         assert_eq!(time_of(0), "19700101-000000");
-        assert_eq!(time_of(951_782_399_000), "20000228-235959");
-        assert_eq!(time_of(951_782_400_000), "20000229-000000");
         assert_eq!(time_of(1_795_230_886_000), "20261121-031446");
         assert_ne!(run_id(0, 1), run_id(0, 2));
     }
