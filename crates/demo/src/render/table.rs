@@ -157,6 +157,8 @@ impl<T: AsRef<str>> From<T> for Cell {
 pub(crate) struct Table {
     column_headers: Vec<Cell>,
     left_aligned_columns: Vec<usize>,
+    /// The number of leading columns that each part of the plain text repeats.
+    row_header_columns: usize,
     rows: Vec<Vec<Cell>>,
     /// Without a limit, plain text shows all rows and HTML shows [`MAX_HTML_ROWS`].
     max_rows: Option<usize>,
@@ -165,13 +167,24 @@ pub(crate) struct Table {
 impl Table {
     pub fn new(headers: impl IntoIterator<Item = impl Into<Cell>>) -> Table {
         let column_headers = headers.into_iter().map(Into::into).collect();
-        Table { column_headers, left_aligned_columns: vec![ROW_HEADER_COLUMN], rows: Vec::new(), max_rows: None }
+        Table {
+            column_headers,
+            left_aligned_columns: vec![ROW_HEADER_COLUMN],
+            row_header_columns: 1,
+            rows: Vec::new(),
+            max_rows: None,
+        }
     }
 
     /// Sets the columns that hold words and are left-aligned, by default only the first. The others hold numbers and
     /// are right-aligned.
     pub fn left_aligned_columns(self, columns: impl IntoIterator<Item = usize>) -> Table {
         Table { left_aligned_columns: columns.into_iter().collect(), ..self }
+    }
+
+    /// Makes each part of the plain text repeat this many leading columns, because it takes all of them to name a row.
+    pub fn row_header_columns(self, row_header_columns: usize) -> Table {
+        Table { row_header_columns, ..self }
     }
 
     pub fn max_rows(self, max_rows: usize) -> Table {
@@ -259,7 +272,10 @@ impl Table {
     pub fn to_text(&self) -> String {
         let row_limit = self.max_rows.unwrap_or(usize::MAX);
         let mut columns = (0..self.column_headers.len()).map(|column| self.padded_column(column, row_limit));
-        let row_headers = columns.next().unwrap_or_default();
+        let mut row_headers = columns.next().unwrap_or_default();
+        for column in columns.by_ref().take(self.row_header_columns.saturating_sub(1)) {
+            row_headers.append_column(&column);
+        }
 
         let mut parts: Vec<PaddedRows> = Vec::new();
         for column in columns {
@@ -413,5 +429,14 @@ mod tests {
             assert!(text.lines().all(|line| width(line) <= TEXT_REPORT_WIDTH), "{text}");
             assert!((1..=nodes).all(|node| text.contains(&format!("node {node}: 0.25"))), "{text}");
         }
+    }
+
+    #[test]
+    fn each_part_of_the_text_has_all_row_headers() {
+        let mut table = Table::new(["Clients", "Placement", "A", "B", "C"]).row_header_columns(2);
+        let value = "0".repeat(25);
+        table.add_row(["10", "single", &value, &value, &value]);
+        let text = table.to_text();
+        assert_eq!(["Clients", "10", "single", &value].map(|cell| text.matches(cell).count()), [2, 2, 2, 3], "{text}");
     }
 }

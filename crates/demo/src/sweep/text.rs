@@ -22,12 +22,9 @@ const LINE_WIDTH: usize = 80;
 
 /// Renders the tables and the findings for a terminal.
 pub fn render_summary(results: &SweepResults) -> String {
-    let mut text = String::from("\n");
-    text += &render_summary_table(results);
+    let mut text = render_table(&summary_table(results));
     if let Some(table) = details_table(results) {
-        let indented = format!("\n{}", table.to_text());
-        // Remove the indent that `to_text` gives each line.
-        text += &indented.replace("\n  ", "\n");
+        text += &render_table(&table);
     }
 
     let mut sentences = vec![describe_runs(results)];
@@ -36,6 +33,11 @@ pub fn render_summary(results: &SweepResults) -> String {
     text += &paragraph(&sentences);
     text += &paragraph(&run_notes(results));
     text + &paragraph(&explain_omitted_charts(results))
+}
+
+/// Renders a table after an empty line, without the indent that `to_text` gives each line.
+fn render_table(table: &Table) -> String {
+    format!("\n{}", table.to_text()).replace("\n  ", "\n")
 }
 
 /// Renders the conditions that the runs share, and names those that vary besides the swept options.
@@ -80,30 +82,23 @@ pub fn describe_outcome(outcome: &RunOutcome) -> String {
     parts.join(", ")
 }
 
-/// Renders a table with one row per combination.
-fn render_summary_table(results: &SweepResults) -> String {
+/// Returns a table with one row per combination.
+fn summary_table(results: &SweepResults) -> Table {
+    let axes = &results.plan.axes;
     let has_range = results.plan.repeats > 1;
-    let mut titles: Vec<&str> = results.plan.axes.iter().map(|(axis, _)| axis.title).collect();
+    let mut titles: Vec<&str> = axes.iter().map(|(axis, _)| axis.title).collect();
     titles.extend(["Throughput (req/s)", "P95 (ms)"]);
     if has_range {
         titles.extend(["Range (req/s)", "Range (ms)"]);
     }
     titles.push("Success");
 
-    // Units go on a second line, so that two swept axes fit in 80 columns.
-    let mut name_row = Vec::new();
-    let mut unit_row = Vec::new();
-    for title in &titles {
-        let unit_start = title.find(" (").unwrap_or(title.len());
-        let (name, unit) = title.split_at(unit_start);
-        name_row.push(name.to_owned());
-        unit_row.push(unit.trim().to_owned());
-    }
-    let mut rows = vec![name_row, unit_row];
+    let text_columns = (0..axes.len()).filter(|column| !axes[*column].0.is_numeric());
+    let mut table = Table::new(titles).row_header_columns(axes.len()).left_aligned_columns(text_columns);
     for summary in results.summaries() {
-        rows.push(summary_row(&summary, has_range));
+        table.add_row(summary_row(&summary, has_range));
     }
-    align_columns(&titles, rows)
+    table
 }
 
 fn summary_row(summary: &CombinationSummary, has_range: bool) -> Vec<String> {
@@ -125,24 +120,6 @@ fn summary_row(summary: &CombinationSummary, has_range: bool) -> Vec<String> {
 
 fn or_missing(cell: Option<String>) -> String {
     cell.unwrap_or_else(|| MISSING.to_owned())
-}
-
-/// Joins the rows into lines, with text aligned to the left and numbers to the right.
-fn align_columns(titles: &[&str], mut rows: Vec<Vec<String>>) -> String {
-    for (column, title) in titles.iter().enumerate() {
-        let width = rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
-        let holds_text = Axis::ALL.iter().any(|axis| axis.title == *title && !axis.is_numeric());
-        for row in &mut rows {
-            let cell = &row[column];
-            row[column] = if holds_text { format!("{cell:<width$}") } else { format!("{cell:>width$}") };
-        }
-    }
-    let mut text = String::new();
-    for row in rows {
-        text += row.join("  ").trim_end();
-        text += "\n";
-    }
-    text
 }
 
 /// A column of the details table, with one cell per combination.
@@ -260,8 +237,8 @@ mod tests {
     #[test]
     fn summary_shows_medians_ranges_and_problems() {
         let expected = "
-Placement  Throughput   P95      Range    Range  Success
-              (req/s)  (ms)    (req/s)     (ms)
+           Throughput   P95      Range    Range
+Placement     (req/s)  (ms)    (req/s)     (ms)  Success
 load             70.0   110  60.0–90.0  100–300  100.00%
 single           15.0   800  10.0–20.0  700–900   75.00%
 
