@@ -24,6 +24,7 @@ pub mod silences;
 pub mod statistics;
 pub(crate) mod target_rate;
 pub mod threshold;
+mod throughput;
 mod timeline;
 pub(crate) mod utilization;
 mod utilization_meter;

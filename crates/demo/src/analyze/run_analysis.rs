@@ -28,6 +28,7 @@ use super::report::{
 use super::silences::{QuietPeriod, SilenceNarrower};
 use super::statistics::{RequestStatistics, StatisticsBuilder};
 use super::threshold::MetricThreshold;
+use super::throughput::ThroughputMeter;
 use super::timeline::{OfferedLoad, ends_after_warm_up, requests_in_order};
 use super::utilization::Utilization;
 use super::utilization_meter::UtilizationMeter;
@@ -155,6 +156,7 @@ pub(crate) fn analyze(manifest: &RunManifest, events: &[NodeEvent], requests: &d
 /// The results of the first pass over the requests.
 struct FirstPass {
     statistics: RequestStatistics,
+    requests_per_sec: f64,
     job_times: JobTimeSums,
     load: OfferedLoad,
     /// The periods in which a node responded neither to status polls nor to requests.
@@ -171,6 +173,7 @@ impl FirstPass {
     fn run(manifest: &RunManifest, requests: &dyn RequestSource) -> FirstPass {
         let start_ms = manifest.run.started_unix_ms;
         let mut builder = StatisticsBuilder::default();
+        let mut throughput = ThroughputMeter::default();
         let mut job_times = JobTimeSums::default();
         let mut load = OfferedLoad::default();
         let mut narrower = SilenceNarrower::new(&manifest.cluster.silences, start_ms);
@@ -180,6 +183,7 @@ impl FirstPass {
                 whole_run.record_response(record.finished.as_secs_f64());
             }
             builder.add(&record);
+            throughput.add(&record);
             load.add(&record);
             if !record.is_warm_up {
                 job_times.add(&record);
@@ -201,6 +205,7 @@ impl FirstPass {
         let load_end_ms = start_ms.saturating_add(end.as_millis() as u64);
         let observed_until_ms = manifest.cluster.until_ms.max(load_end_ms);
         FirstPass {
+            requests_per_sec: throughput.requests_per_sec(&statistics, manifest.target_in_flight),
             statistics,
             job_times,
             load,
@@ -213,9 +218,7 @@ impl FirstPass {
 
     /// Returns the headline metrics. Only the throughput includes warm-up requests that completed after the warm-up.
     fn metrics(&self) -> LoadTestMetrics {
-        let duration_s = self.statistics.duration.as_secs_f64();
-        let requests_per_sec = if duration_s > 0.0 { self.load.responses as f64 / duration_s } else { 0.0 };
-        LoadTestMetrics { requests_per_sec, ..self.statistics.metrics() }
+        LoadTestMetrics { requests_per_sec: self.requests_per_sec, ..self.statistics.metrics() }
     }
 }
 

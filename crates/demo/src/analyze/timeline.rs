@@ -67,8 +67,6 @@ pub(super) struct OfferedLoad {
     clients: BTreeMap<u32, ClientActivity>,
     last_scheduled_send: Duration,
     pub total_service_time: Duration,
-    /// Successful responses, including those to warm-up requests.
-    pub responses: u64,
     /// Retries of measured requests only.
     pub retries: u64,
 }
@@ -95,9 +93,6 @@ impl OfferedLoad {
         if !record.is_warm_up {
             // Every attempt after the first is a retry.
             self.retries += record.attempts.len().saturating_sub(1) as u64;
-        }
-        if record.successful_node().is_some() {
-            self.responses += 1;
         }
     }
 

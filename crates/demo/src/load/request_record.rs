@@ -139,6 +139,15 @@ impl LoadRequestRecord {
         self.finished.saturating_sub(self.sent)
     }
 
+    /// Returns the fraction of the job's work that was done in the `last` part of the request. It is 1 if the node did
+    /// not report its times.
+    pub(crate) fn work_share_in(&self, last: Duration) -> f64 {
+        match self.times {
+            Some(times) if times.work > last => last.div_duration_f64(times.work),
+            _ => 1.0,
+        }
+    }
+
     /// Returns the node that responded, if the request succeeded.
     pub fn successful_node(&self) -> Option<NodeId> {
         match self.outcome {

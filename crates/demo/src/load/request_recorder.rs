@@ -9,7 +9,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use image_cloud_base::platform::process::threads;
-use image_cloud_client::web::dashboard::request_stats::{SharedRequestStats, record_warm_up};
+use image_cloud_client::web::dashboard::request_stats::{LateResponse, SharedRequestStats, record_warm_up};
 use tokio::sync::mpsc;
 
 use crate::load::request_record::{LoadRequestOutcome, LoadRequestRecord};
@@ -75,7 +75,8 @@ fn update_live_stats(live_stats: &SharedRequestStats, record: &LoadRequestRecord
         let latency = if record.successful_node().is_some() { Some(record.latency()) } else { None };
         // The time is `None` if the request finished before the warm-up ended.
         let time_after_warm_up = record.finished.checked_sub(warm_up_length);
-        record_warm_up(live_stats, latency, time_after_warm_up);
+        let late = time_after_warm_up.map(|run_time| LateResponse { run_time, share: record.work_share_in(run_time) });
+        record_warm_up(live_stats, latency, late);
     } else {
         let success = record.successful_node().map(|node| (node, record.latency()));
         live_stats.record(success);

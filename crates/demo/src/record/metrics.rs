@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 pub struct LoadTestMetrics {
     /// Fraction of all requests that got a correct response, from 0 to 1.
     pub success_rate: f64,
-    /// Correct responses per second, from the first send to the last result. Includes responses to warm-up requests
-    /// that were still in flight when the warm-up ended.
+    /// Correct responses per second, from the first send to the last result. Includes the warm-up's requests that
+    /// were still in flight when it ended; in a closed loop, only for the work that was left.
     pub requests_per_sec: f64,
     /// Latency of successful requests, or `None` if there were none.
     pub latency_ms: Option<LatencyPercentilesMs>,

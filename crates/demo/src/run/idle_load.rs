@@ -94,8 +94,8 @@ pub(super) async fn send_light_traffic(prepared: &PreparedLoadTest) {
         let start = now();
         let result = cluster.run(Job { id, image: image.bytes.clone(), name: image.name.clone(), work }).await;
         let latency = if result.is_ok() { Some(now().since(start)) } else { None };
-        let time_after_warm_up = None;
-        record_warm_up(live_stats, latency, time_after_warm_up);
+        let late_response = None;
+        record_warm_up(live_stats, latency, late_response);
 
         let job_time = result.map_or(Duration::ZERO, |output| output.job_time);
         sleep(MIN_JOB_INTERVAL.max(PAUSE_FACTOR * job_time)).await;

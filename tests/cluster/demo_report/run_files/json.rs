@@ -15,7 +15,7 @@ pub fn check(run: &Run) {
         let expected = match key.as_str() {
             "metrics" => json!({
                 "success_rate": successes.count() as f64 / run.measured().count() as f64,
-                "requests_per_sec": run.responses().count() as f64 / duration_s(run),
+                "requests_per_sec": throughput(run),
                 "latency_ms": successes.latencies(),
             }),
             "totals" => totals(run),
@@ -84,6 +84,19 @@ fn duration_s(run: &Run) -> f64 {
         Some(rate) => elapsed_s.max(run.measured().count() as f64 / rate),
         None => elapsed_s,
     }
+}
+
+/// A closed loop counts a response to the warm-up by the work that was left, and never exceeds what its clients can do.
+fn throughput(run: &Run) -> f64 {
+    let settings = &run.report["run"];
+    if !settings["rate"].is_null() {
+        return run.responses().count() as f64 / duration_s(run);
+    }
+    let share =
+        |row: &Row| if row.is_measured() { 1.0 } else { (1000.0 * row.end_s() / row.number("work_ms")).min(1.0) };
+    let responses: f64 = run.responses().0.into_iter().map(share).sum();
+    let max_of_clients = 1000.0 * number(&settings["clients"]) / number(&run.successes().latencies()["min"]);
+    max_of_clients.min(responses / duration_s(run))
 }
 
 fn totals(run: &Run) -> Value {

@@ -31,8 +31,8 @@ struct RequestStatsInner {
     /// The requests that completed within the sliding window, oldest first.
     recent: VecDeque<CompletedRequest>,
     latencies: LatencyDistribution,
-    /// The number of warm-up requests that succeeded only after the warm-up had ended.
-    late_warm_up_responses: u64,
+    /// The warm-up requests that succeeded only after the warm-up had ended, each with its [`LateResponse::share`].
+    late_warm_up_responses: f64,
     first_result: Option<FirstResult>,
     failed: u64,
     by_node: BTreeMap<NodeId, u64>,
@@ -70,18 +70,24 @@ impl RequestStatsInner {
     }
 }
 
+/// A response to a request of the warm-up that arrived after the warm-up had ended.
+#[derive(Clone, Copy, Debug)]
+pub struct LateResponse {
+    /// The time since the warm-up ended.
+    pub run_time: Duration,
+    /// The fraction of the job's work that was done in that time. Only this counts toward the run's throughput.
+    pub share: f64,
+}
+
 /// Records a request that was sent during the warm-up. `latency` is `None` if the request failed.
-///
-/// If the response arrived after the warm-up had ended, `after_warm_up` is the time since that end. Such a response
-/// counts toward the run's throughput, as it does in the final report.
-pub fn record_warm_up(stats: &SharedRequestStats, latency: Option<Duration>, after_warm_up: Option<Duration>) {
+pub fn record_warm_up(stats: &SharedRequestStats, latency: Option<Duration>, late: Option<LateResponse>) {
     let timestamp = now();
     let mut inner = stats.lock_and_prune(timestamp);
     inner.recent.push_back(CompletedRequest { at: timestamp, latency });
     let has_succeeded = latency.is_some();
-    if has_succeeded && let Some(run_time) = after_warm_up {
+    if has_succeeded && let Some(LateResponse { run_time, share }) = late {
         inner.first_result.get_or_insert(FirstResult { at: timestamp, run_time });
-        inner.late_warm_up_responses += 1;
+        inner.late_warm_up_responses += share;
         inner.record_gap(timestamp);
     }
 }
@@ -140,9 +146,9 @@ impl SharedRequestStats {
         if requests == 0 {
             return None;
         }
-        let succeeded_with_warm_up = succeeded + inner.late_warm_up_responses;
+        let succeeded_with_warm_up = succeeded as f64 + inner.late_warm_up_responses;
         Some(RunTotals {
-            requests_per_sec: succeeded_with_warm_up as f64 / elapsed.as_secs_f64().max(MIN_ELAPSED_SECS),
+            requests_per_sec: succeeded_with_warm_up / elapsed.as_secs_f64().max(MIN_ELAPSED_SECS),
             success_rate: succeeded as f64 / requests as f64,
             latency_ms: inner.latencies.summary().map(Into::into),
         })
@@ -262,14 +268,15 @@ mod tests {
         let run_time = Duration::from_secs(100_000);
         let stats = SharedRequestStats::default();
         record_warm_up(&stats, Some(Duration::from_secs(1)), None);
-        record_warm_up(&stats, None, Some(run_time));
-        record_warm_up(&stats, Some(Duration::from_secs(2)), Some(run_time));
+        let late = Some(LateResponse { run_time, share: 0.25 });
+        record_warm_up(&stats, None, late);
+        record_warm_up(&stats, Some(Duration::from_secs(2)), late);
         assert_eq!(stats.totals(), None);
         for latency_ms in [Some(10), None, None, Some(20), Some(60)] {
             stats.record(latency_ms.map(|ms| (NodeId(1), Duration::from_millis(ms))));
         }
         let totals = stats.totals().unwrap();
-        assert_eq!((totals.requests_per_sec * run_time.as_secs_f64()).round(), 4.0);
+        assert_eq!((100.0 * totals.requests_per_sec * run_time.as_secs_f64()).round(), 325.0);
         assert_eq!((totals.success_rate, totals.latency_ms.unwrap().mean), (0.6, 30.0));
     }
 }

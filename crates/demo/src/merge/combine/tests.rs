@@ -322,7 +322,10 @@ fn period_that_covers_a_run_or_merge_has_the_headlines_throughput() {
             for period in periods {
                 assert_eq!(period.seconds, report.totals.duration_s, "seed {seed}");
                 assert_eq!(period.answers_per_sec, report.metrics.requests_per_sec, "seed {seed}");
-                assert!((period.answers_per_sec * period.seconds - period.answers as f64).abs() < 1e-6, "seed {seed}");
+                // In a closed loop, a response to the warm-up can count as less than one.
+                let uncounted = period.answers as f64 - period.answers_per_sec * period.seconds;
+                let max_uncounted = if is_open_loop { 0 } else { period.answers - report.totals.successful };
+                assert!((-1e-6..max_uncounted as f64 + 1e-6).contains(&uncounted), "seed {seed}");
                 assert_eq!(period.longest_silence_ms, report.longest_gap_ms, "seed {seed}");
             }
         }
