@@ -167,9 +167,6 @@ fn run_load_test(matches: &ArgMatches) -> Result<u8> {
         let _lock = lock_output(spec.arguments.out.as_ref())?;
         return execute(LoadTest::Single(Box::new(spec)), StartedBy::Sweep);
     }
-    if let Some(warning) = flags::ambiguity_warning(matches) {
-        diagnostic!("{warning}");
-    }
     let variables = Variables { get: &|name| std::env::var_os(name), cluster: ClusterOptions::from_env() };
     let load_test = plan_load_test(matches, variables, generate_seed())?;
     // A single run prints its own warnings.
@@ -429,15 +426,18 @@ mod tests {
     }
 
     #[test]
-    fn thousands_separator_in_clients_is_not_a_list() {
-        let clients = |line| runs(line).iter().map(|run| run.arguments.clients).collect::<Vec<_>>();
-        assert_eq!(clients("-c 10,100"), [10, 100]);
-        assert_eq!(clients("-c 1 -c 100"), [1, 100]);
-        assert_eq!(Axis::CLIENTS.values(&matches("-c 1,100").unwrap()), ["1100"]);
-        let warning = flags::ambiguity_warning(&matches("-c 1,100").unwrap()).unwrap();
-        crate::test_fixtures::assert_phrases(&warning, &["means 1100 clients", "--clients 1 --clients 100"]);
-        let warns = |line| flags::ambiguity_warning(&matches(line).unwrap()).is_some();
-        assert_eq!(["-c 1,100", "-c 1,000", "-c 10,100", "-c 5"].map(warns), [true, false, false, false]);
+    fn comma_separates_the_values_of_every_numeric_list() {
+        for axis in [Axis::CLIENTS, Axis::RATE] {
+            for (first, second) in [("1", "99"), ("1", "100"), ("2", "500"), ("10", "100"), ("100", "1000")] {
+                let line = format!("--{} {first},{second}", axis.name);
+                assert_eq!(axis.values(&matches(&line).unwrap()), [first, second], "{line}");
+                assert_eq!(runs(&line).len(), 2, "{line}");
+            }
+        }
+        assert_eq!(Axis::CLIENTS.values(&matches("-c 1 -c 1_000").unwrap()), ["1", "1000"]);
+        for line in ["-c 1,000", "-c 1,050"] {
+            assert!(matches(line).unwrap_err().to_string().contains("a comma separates"), "{line}");
+        }
     }
 
     /// Each case has options that stay, options that cause an error, its hint, and the options after following it.

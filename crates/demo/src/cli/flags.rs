@@ -7,11 +7,10 @@ use std::path::PathBuf;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command};
-use image_cloud_base::cli::format_warning;
 use image_cloud_base::units::parse::integer_parser;
 
 use crate::record::command::RunCommand;
-use crate::sweep::axis::{Axis, parse_client_list, parse_clients};
+use crate::sweep::axis::Axis;
 use crate::sweep::plan::MAX_RUNS;
 
 pub const REPEAT: &str = "repeat";
@@ -34,10 +33,7 @@ pub fn with_comparison_output(compare: Command) -> Command {
 
 fn extend_option(argument: Arg) -> Arg {
     match argument.get_id().as_str() {
-        // A comma in `--clients` may be a thousands separator, so Clap must not split at it. Clap keeps only the first
-        // number, and the sweep reads the whole list from the raw text.
-        "clients" => accept_list(argument).value_parser(|text: &str| parse_clients(text).map(|list| list[0])),
-        id if Axis::ALL.iter().any(|axis| axis.name == id) => accept_list(argument).value_delimiter(','),
+        id if Axis::ALL.iter().any(|axis| axis.name == id) => accept_list(argument),
         "attach" => {
             let help = argument.get_help().map(ToString::to_string).unwrap_or_default();
             argument.num_args(0..=1).help(format!("{help} [default: the cluster that `client` uses]"))
@@ -46,7 +42,7 @@ fn extend_option(argument: Arg) -> Arg {
     }
 }
 
-/// Lets an option be repeated, and shows its value as a list in the help.
+/// Lets an option be repeated or take comma-separated values, and shows its value as a list in the help.
 fn accept_list(argument: Arg) -> Arg {
     let value_name = match argument.get_value_names() {
         Some([first, ..]) => first.as_str(),
@@ -54,22 +50,7 @@ fn accept_list(argument: Arg) -> Arg {
     };
     // Clap needs a `&'static str`.
     let list_name: &str = format!("{value_name},...").leak();
-    argument.action(ArgAction::Append).value_name(list_name)
-}
-
-/// Returns a warning if a value of `--clients` is one number but could have been meant as a list.
-pub fn ambiguity_warning(matches: &ArgMatches) -> Option<String> {
-    for text in matches.get_raw("clients")?.filter_map(OsStr::to_str) {
-        // `parse_clients` reads "1,100" as 1100, while `parse_client_list` splits at every comma.
-        if let Ok([number]) = parse_clients(text).as_deref()
-            && let Ok([first, second]) = parse_client_list(text).as_deref()
-        {
-            return Some(format_warning(format!(
-                "--clients {text} means {number} clients; hint: for a sweep, write --clients {first} --clients {second}"
-            )));
-        }
-    }
-    None
+    argument.action(ArgAction::Append).value_delimiter(',').value_name(list_name)
 }
 
 /// Returns the options from the command line, except those that only concern the output.

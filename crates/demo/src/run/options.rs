@@ -80,7 +80,7 @@ pub struct DemoArguments {
     #[serde(skip)]
     pub command: Option<DemoSubcommand>,
     /// Number of concurrent clients
-    #[arg(long, short = 'c', default_value_t = 50, value_name = "N", value_parser = integer_parser(1..=MAX_CLIENTS))]
+    #[arg(long, short = 'c', default_value_t = 50, value_name = "N", value_parser = parse_clients)]
     pub clients: u32,
     /// Number of requests per client
     #[arg(long, short = 'n', default_value_t = 200, value_name = "N", value_parser = integer_parser::<u32>(1..=1_000_000))]
@@ -151,6 +151,14 @@ pub struct DemoArguments {
 }
 
 /// Parses a threshold. Clap prints the error, so its hint must already be on a separate line.
+fn parse_clients(text: &str) -> Result<u32, String> {
+    // A leading zero is what a thousands separator leaves behind: `1,050` arrives as `1` and `050`.
+    if text.len() == 3 && text.starts_with('0') {
+        return Err("a comma separates the values of a list, so write a number such as 1000 without one".to_owned());
+    }
+    integer_parser(1..=MAX_CLIENTS)(text)
+}
+
 fn parse_threshold(text: &str) -> Result<MetricThreshold, String> {
     text.parse().map_err(split_hints)
 }

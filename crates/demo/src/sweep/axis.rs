@@ -1,10 +1,8 @@
 //! The options that a sweep can vary. A sweep runs the load test for every combination of their values.
 
 use clap::ArgMatches;
-use image_cloud_base::units::parse::integer_parser;
 
 use crate::record::condition_list::NONE;
-use crate::run::options::MAX_CLIENTS;
 
 /// An option that accepts a list of values, e.g. `--clients 1,10`. A sweep runs each value.
 #[derive(Clone, Copy, Debug)]
@@ -33,7 +31,7 @@ impl Axis {
     pub const DOWN: Axis =
         Axis { name: "down", title: "Nodes down", phrase: "# node(s) down", read_numbers: Some(read_list::<u16>) };
     pub const CLIENTS: Axis =
-        Axis { name: "clients", title: "Clients", phrase: "# client(s)", read_numbers: Some(read_clients) };
+        Axis { name: "clients", title: "Clients", phrase: "# client(s)", read_numbers: Some(read_list::<u32>) };
     pub const RATE: Axis =
         Axis { name: "rate", title: "Rate (req/s)", phrase: "rate #", read_numbers: Some(read_list::<f64>) };
     pub const PLACEMENT: Axis =
@@ -79,28 +77,4 @@ fn read_raw(matches: &ArgMatches, id: &str) -> Vec<String> {
 /// Returns the values of an option that clap parsed as a list of `T`.
 fn read_list<T: ToString + Clone + Send + Sync + 'static>(matches: &ArgMatches, id: &str) -> Vec<String> {
     matches.get_many::<T>(id).into_iter().flatten().map(T::to_string).collect()
-}
-
-/// Returns the values of `--clients`. They are read from the raw text, because not every comma separates two values.
-fn read_clients(matches: &ArgMatches, id: &str) -> Vec<String> {
-    let mut values = Vec::new();
-    for text in read_raw(matches, id) {
-        if let Ok(counts) = parse_clients(&text) {
-            values.extend(counts.iter().map(u32::to_string));
-        }
-    }
-    values
-}
-
-/// Parses one value of `--clients`. A single number may contain a thousands separator, so `1,500` is not a list.
-pub fn parse_clients(text: &str) -> Result<Vec<u32>, String> {
-    let parse_number = integer_parser(1..=MAX_CLIENTS);
-    match parse_number(text) {
-        Ok(clients) => Ok(vec![clients]),
-        Err(_) => parse_client_list(text),
-    }
-}
-
-pub fn parse_client_list(text: &str) -> Result<Vec<u32>, String> {
-    text.split(',').map(integer_parser(1..=MAX_CLIENTS)).collect()
 }
