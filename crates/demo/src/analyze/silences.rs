@@ -61,7 +61,7 @@ pub(super) struct Downtime {
     pub last_running_ms: u64,
     /// The gap in the node's heartbeats, if `from_ms` was taken from it.
     pub gap: Option<HeartbeatGap>,
-    /// When its heartbeats resumed, if that was long before it responded again.
+    /// When its heartbeats resumed, unless it responded again soon afterward.
     pub resumed_ms: Option<u64>,
 }
 
@@ -77,7 +77,8 @@ impl QuietPeriod {
         if let Some(gap) = gap
             && self.gap_starts_at_failure(gap)
         {
-            let resumed_early = gap.has_ended && gap.end_ms() + MIN_SILENCE_MS < until_ms;
+            let responded_soon = self.until_ms.is_some_and(|until_ms| until_ms <= gap.end_ms() + MIN_SILENCE_MS);
+            let resumed_early = gap.has_ended && !responded_soon;
             return Some(Downtime {
                 from_ms: gap.from_ms,
                 error_ms: Some(HEARTBEAT_INTERVAL_MS),

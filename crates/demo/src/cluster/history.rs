@@ -143,16 +143,20 @@ impl ClusterHistory {
             return;
         }
 
+        if let Some(silence) = &mut history.current_silence {
+            silence.until_ms = Some(received_ms);
+        }
         if let Some(silence) = history.silence_to_retain(received_ms) {
             let index = self.silences.len();
             history.recovering_silence_index = Some(index);
             if index < MAX_RECORDS {
-                self.silences.push(Silence { until_ms: Some(received_ms), ..silence });
+                self.silences.push(silence);
             } else {
                 self.has_lost_records = true;
             }
         }
         history.current_silence = None;
+        history.unconfirmed_gap = None;
         history.has_missed_query = false;
         history.last_answered_query_ms = Some(sent_ms);
 
@@ -484,6 +488,12 @@ pub struct Silence {
 }
 
 impl Silence {
+    /// Whether the node refused connections, and has not returned in the same process. If it has, a firewall refused them.
+    fn suggests_exit(&self) -> bool {
+        let has_kept_running = self.until_ms.is_some() && self.restarted_ms.is_none();
+        self.was_refused && !has_kept_running
+    }
+
     /// Converts the silence to another clock.
     pub(crate) fn map_times(self, convert: impl Fn(u64) -> u64) -> Silence {
         Silence {
@@ -522,6 +532,8 @@ struct NodeHistory {
     /// When the last query that the node answered was sent.
     last_answered_query_ms: Option<u64>,
     current_silence: Option<Silence>,
+    /// The longest heartbeat gap of the current silence according to any peer, even one without a majority.
+    unconfirmed_gap: Option<HeartbeatGap>,
     /// Whether a query has failed or become overdue during the current silence.
     has_missed_query: bool,
     /// When the node last accepted a command to fail, or 0.
@@ -608,7 +620,9 @@ impl NodeHistory {
         }
 
         let had_heartbeats = self.had_heartbeats_throughout(&silence, at_ms);
-        Some(Silence { had_heartbeats, ..silence })
+        // A peer without a majority may itself be partitioned, so it is believed only if this node seems to have exited.
+        let heartbeat_gap = if silence.suggests_exit() { self.unconfirmed_gap } else { silence.heartbeat_gap };
+        Some(Silence { had_heartbeats, heartbeat_gap, ..silence })
     }
 
     /// Returns whether the node's peers received its heartbeats from the start of a silence until `at_ms`.
@@ -645,28 +659,32 @@ impl NodeHistory {
         if heartbeat_interval_ms > MAX_HEARTBEAT_GAP_MS {
             silence.had_heartbeats = false;
         }
-        self.update_longest_gap(at_ms, reporter);
+        self.update_longest_gaps(at_ms, reporter);
     }
 
-    /// Updates the longest heartbeat gap of the current silence, after a peer's report at `at_ms`.
-    fn update_longest_gap(&mut self, at_ms: u64, reporter: &NodeStatus) {
+    /// Updates the longest heartbeat gaps of the current silence, after a peer's report at `at_ms`.
+    fn update_longest_gaps(&mut self, at_ms: u64, reporter: &NodeStatus) {
         let Some(silence) = &mut self.current_silence else { return };
-        if let Some(gap) = &mut silence.heartbeat_gap
-            && self.last_heartbeat_ms > gap.end_ms()
-        {
-            gap.has_ended = true;
+        for gap in [&mut silence.heartbeat_gap, &mut self.unconfirmed_gap].into_iter().flatten() {
+            if self.last_heartbeat_ms > gap.end_ms() {
+                gap.has_ended = true;
+            }
         }
 
-        // A reporter without a majority may itself be partitioned. It is believed only if this node has also refused
-        // connections, which such a partition would not explain.
-        let is_credible = is_connected_to_majority(reporter) || silence.was_refused;
         // The gap runs from the latest heartbeat that any peer received. The reporter can confirm it only for as long
         // as the reporter itself has been running.
         let length_ms = at_ms.saturating_sub(self.last_heartbeat_ms).min(reporter.uptime_ms);
-        let is_longest = silence.heartbeat_gap.is_none_or(|gap| length_ms > gap.length_ms);
-        if is_credible && is_longest {
-            silence.heartbeat_gap = Some(HeartbeatGap { from_ms: self.last_heartbeat_ms, length_ms, has_ended: false });
+        let reported = HeartbeatGap { from_ms: self.last_heartbeat_ms, length_ms, has_ended: false };
+        keep_longer(&mut self.unconfirmed_gap, reported);
+        if is_connected_to_majority(reporter) {
+            keep_longer(&mut silence.heartbeat_gap, reported);
         }
+    }
+}
+
+fn keep_longer(longest: &mut Option<HeartbeatGap>, gap: HeartbeatGap) {
+    if longest.is_none_or(|longest| gap.length_ms > longest.length_ms) {
+        *longest = Some(gap);
     }
 }
 

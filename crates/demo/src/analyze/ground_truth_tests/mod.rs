@@ -6,7 +6,7 @@ mod world;
 use std::ops::Range;
 
 use self::world::{Fault, TrueFailure, World};
-use super::failure::NodeRole;
+use super::failure::{NodeFailureReport, NodeRole};
 use super::report::{LoadTestReport, RunReport};
 use super::run_analysis::analyze;
 use crate::format::seconds_since;
@@ -51,7 +51,13 @@ fn check_failures(world: &World, report: &LoadTestReport, context: &str) {
         let (from_s, until_s) = (seconds(truth.down.start), seconds(truth.down.end));
         // Without an event or a heartbeat, a failure is dated by the last response.
         let tolerance_s = if from_s < 0.0 { 3.0 } else { 0.3 + 0.004 * world.latency as f64 };
-        let found = reported.next_if(|found| found.node.0 == truth.node && (found.from_s - from_s).abs() < tolerance_s);
+        let is_start_right = |found: &NodeFailureReport| {
+            // On a slow link, a node can restart before a poll is overdue. The report then gives the latest possible time.
+            let is_unobserved = found.has_unknown_start && until_s - from_s < 0.01 * world.latency as f64;
+            let expected_s = if is_unobserved { until_s } else { from_s };
+            (found.from_s - expected_s).abs() < tolerance_s
+        };
+        let found = reported.next_if(|found| found.node.0 == truth.node && is_start_right(found));
         let Some(found) = found else {
             assert!(!has_evidence(world, truth), "{truth:?} is missing or out of order; {context}");
             continue;
@@ -96,8 +102,10 @@ fn check_connection_losses(world: &World, report: &LoadTestReport, context: &str
         if !loss.was_running {
             possible_causes.extend(world.failures.iter().map(|failure| &failure.down));
         }
+        // Responses to earlier requests still arrive for one round trip, so a short loss can be noticed after its end.
+        let round_trip = 2 * world.latency;
         let overlaps = possible_causes.iter().any(|period| {
-            seconds(period.start) < loss.until_s.unwrap_or(f64::MAX) && loss.from_s < seconds(period.end)
+            seconds(period.start) < loss.until_s.unwrap_or(f64::MAX) && loss.from_s < seconds(period.end + round_trip)
         });
         assert!(overlaps, "{loss:?} was invented; {context}");
     }

@@ -92,11 +92,12 @@ impl World {
         world.elect(BOOT + 200, leader, None, ElectionCause::FirstStart);
         // The first episode may begin before the run.
         let mut at = START - 4000 + rng.random_range(0..8000);
+        let mut earliest_end = START + 1000;
         for _ in 0..episodes {
             let node = if rng.random_bool(0.5) { leader.node.0 } else { rng.random_range(1..=nodes) };
             let long_period = at..at + rng.random_range(5000..8000);
             let any_period = at..at + rng.random_range(400..6000);
-            let (fault, down) = match rng.random_range(0..11) {
+            let (fault, down) = match rng.random_range(0..13) {
                 0 => (Fault::Simulated, any_period),
                 1 => (Fault::Killed, any_period),
                 2 => (Fault::Stopped, any_period),
@@ -108,6 +109,13 @@ impl World {
                         5 => world.link_outages.push((rng.random_bool(0.5).then_some(node), long_period)),
                         6 => world.congestion.push(long_period),
                         7 => world.islands.push((node, long_period)),
+                        // A firewall refuses the connections to the others. Until they return, that looks like an exit.
+                        11 | 12 => {
+                            let others = (1..=nodes).filter(|other| *other != node);
+                            world.refusals.extend(others.map(|other| (Some(other), long_period.clone())));
+                            earliest_end = at;
+                            world.islands.push((node, long_period));
+                        }
                         8 => world.pauses.push(long_period),
                         9 => world.refusals.push((
                             Some(node),
@@ -149,7 +157,7 @@ impl World {
             }
             world.failures.push(TrueFailure { node, fault, down, failover });
         }
-        world.end = (at - rng.random_range(0..12_000)).max(START + 1000);
+        world.end = (at - rng.random_range(0..12_000)).max(earliest_end);
         if let Some(pause) = world.pauses.iter().find(|pause| pause.contains(&world.end)) {
             world.end = pause.end + 1000;
         }

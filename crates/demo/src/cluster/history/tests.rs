@@ -132,3 +132,26 @@ fn log_record_replaces_a_missing_election_report_at_its_first_mention() {
     history.add_election_records(records.into());
     assert_eq!(json!(history.events()[3..]), json!([missing]));
 }
+
+#[test]
+fn node_without_a_majority_is_believed_only_while_its_refusing_peer_may_have_exited() {
+    let lost_peer = |node| PeerStatus {
+        node: NodeId(node),
+        address: None,
+        state: NodeState::Active,
+        load: NodeLoad::from_hundredths(0),
+        last_seen_ms: Some(3000),
+        problem: None,
+    };
+    for (uptime_on_return_s, is_believed) in [(None, true), (Some(1), true), (Some(65), false)] {
+        let mut history = ClusterHistory::default();
+        respond(&mut history, 0, status(2, 60));
+        history.record_miss(NodeId(2), ADDRESS, START + 200, true);
+        respond(&mut history, 3000, NodeStatus { peers: vec![lost_peer(2), lost_peer(3)], ..status(1, 63) });
+        if let Some(uptime_s) = uptime_on_return_s {
+            respond(&mut history, 5000, status(2, uptime_s));
+        }
+        let silence = history.observations(START + 6000).silences[0];
+        assert_eq!(silence.heartbeat_gap.is_some(), is_believed, "{silence:?}");
+    }
+}
