@@ -71,6 +71,11 @@ pub fn format_ms(ms: f64) -> String {
     }
 }
 
+/// Formats a duration, with its largest possible error if that exceeds 10%: `240 ms (±70 ms)`.
+pub(crate) fn format_ms_with_error(ms: f64, error_ms: f64) -> String {
+    if error_ms > ms / 10.0 { format!("{} (±{})", format_ms(ms), format_ms(error_ms)) } else { format_ms(ms) }
+}
+
 /// Formats an estimate, e.g. `about 45 s` or `about 3 min`.
 pub(crate) fn format_estimate(time: std::time::Duration) -> String {
     let seconds = time.as_secs().max(1);

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::units::format::format_list;
 
-use super::failure::{NodeFailureReport, NodeUnavailabilityKind};
+use super::failure::NodeFailureReport;
 use super::report::RunReport;
 use crate::record::condition_list::NONE;
 
@@ -53,7 +53,7 @@ fn keeps_nodes_down(report: &RunReport) -> bool {
 
 fn is_planned(failure: &NodeFailureReport, report: &RunReport) -> bool {
     // The options cause only simulated failures, and never a crash, a shutdown or a partition.
-    if failure.loss != NodeUnavailabilityKind::Failed {
+    if !failure.is_injected() {
         return false;
     }
     let has_random_failures = report.additions.effective_conditions.text("failures").contains("random");
@@ -67,8 +67,8 @@ fn is_planned(failure: &NodeFailureReport, report: &RunReport) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::NodeUnavailabilityKind::{CutOff, Failed, Silent};
     use super::*;
+    use crate::analyze::failure::NodeUnavailabilityKind::{CutOff, Failed, Silent};
     use crate::analyze::report::LoadTestReport;
 
     #[test]

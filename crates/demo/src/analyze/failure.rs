@@ -55,6 +55,11 @@ impl NodeFailureReport {
         was_still_down.then_some(failover)
     }
 
+    /// Whether the demo, an operator or the node's own settings caused the failure on purpose.
+    pub(crate) fn is_injected(&self) -> bool {
+        self.loss == NodeUnavailabilityKind::Failed
+    }
+
     /// Whether the node was cut off only from its peers, and could still run jobs.
     pub(super) fn is_partition(&self) -> bool {
         self.loss == NodeUnavailabilityKind::CutOff

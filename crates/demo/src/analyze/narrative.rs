@@ -4,7 +4,7 @@
 //! before it sends again. A ramp raises the load gradually at the start. A period is either one failure, or all the
 //! time without a failure.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::units::format::{format_rate as format_bit_rate, pluralize};
@@ -19,10 +19,21 @@ use super::report::{Concurrency, LoadTestReport};
 use super::silences::ConnectionLoss;
 use super::target_rate::{RateVerdict, judge_rate};
 use super::utilization::{NodeUtilization, Utilization};
-use crate::format::{format_count, format_latency, format_ms, format_rate, format_thousands, format_value};
+use crate::format::{
+    format_count, format_latency, format_ms, format_ms_with_error, format_rate, format_thousands, format_value,
+};
 
-/// The summary describes this many events of each kind (failures, connection losses, elections), and counts the rest.
-pub(crate) const MAX_SENTENCES: usize = 3;
+/// How many events a history describes in sentences.
+#[derive(Clone, Copy)]
+pub(crate) struct HistoryLimits {
+    pub failures: usize,
+    /// Applies to connection losses and to elections.
+    pub other_events: usize,
+}
+
+impl HistoryLimits {
+    pub const FULL: HistoryLimits = HistoryLimits { failures: 3, other_events: 3 };
+}
 
 /// Number of sentences at the start of the summary that state the outcome and the throughput.
 pub(crate) const HEADLINE_SENTENCES: usize = 2;
@@ -44,7 +55,7 @@ pub fn summarize(report: &LoadTestReport) -> Vec<String> {
     story.extend(report.concurrency.as_ref().map(concurrency_sentence));
     story.extend(report.utilization().and_then(utilization_sentence));
     story.extend(report.generator_limits.iter().map(|limit| limit.message.clone()));
-    story.extend(history_sentences(report, MAX_SENTENCES));
+    story.extend(history_sentences(report, HistoryLimits::FULL));
     story.extend(impact_sentence(report));
     story.extend(overall_gap_sentence(report));
     story.extend(writes_sentence(report));
@@ -140,14 +151,24 @@ fn no_failure_sentence(report: &LoadTestReport) -> String {
     format!("{}No nodes failed.", coordinator.unwrap_or_default())
 }
 
-/// Describes failures, connection losses and other elections in order of time, at most `limit` of each kind.
-pub(crate) fn history_sentences(report: &LoadTestReport, limit: usize) -> Vec<String> {
+/// Describes failures, connection losses and other elections in order of time, and counts those beyond the limits.
+/// Injected failures are the experiment, so they take precedence, and are named even beyond the limit.
+pub(crate) fn history_sentences(report: &LoadTestReport, limits: HistoryLimits) -> Vec<String> {
+    let (mut injected, mut other_failures): (Vec<_>, Vec<_>) =
+        report.failures.iter().partition(|failure| failure.is_injected());
+    let injected_count = injected.len().min(limits.failures);
+    let other_count = other_failures.len().min(limits.failures - injected_count);
+    let further_injected = injected.split_off(injected_count);
+    let omitted_failures = other_failures.split_off(other_count);
+    let mut described = [injected, other_failures].concat();
+    described.sort_by(|left, right| left.from_s.total_cmp(&right.from_s));
+
     let elections = elections_without_failure(report);
-    let mut timed_sentences = failures_with_recoveries(report, limit);
-    for loss in report.connection_losses.iter().take(limit) {
+    let mut timed_sentences = failures_with_recoveries(&described, report);
+    for loss in report.connection_losses.iter().take(limits.other_events) {
         timed_sentences.push((loss.from_s, loss_sentence(loss)));
     }
-    for election in elections.iter().take(limit) {
+    for election in elections.iter().take(limits.other_events) {
         timed_sentences.push((election.at_s, election_sentence(election)));
     }
     timed_sentences.sort_by(|(left_s, _), (right_s, _)| left_s.total_cmp(right_s));
@@ -159,22 +180,40 @@ pub(crate) fn history_sentences(report: &LoadTestReport, limit: usize) -> Vec<St
         sentences.push("Events are missing, so there may be further failures; check the nodes' logs.".to_owned());
     }
     sentences.extend(timed_sentences.into_iter().map(|(_, sentence)| sentence));
+    sentences.extend(further_failures_sentence(&further_injected));
 
-    let counts = [
-        (report.failures.len(), "more failure"),
-        (report.connection_losses.len(), "more lost connection"),
-        (elections.len(), "more election"),
+    let omitted_counts = [
+        (omitted_failures.len(), "more failure"),
+        (report.connection_losses.len().saturating_sub(limits.other_events), "more lost connection"),
+        (elections.len().saturating_sub(limits.other_events), "more election"),
     ];
     let mut omitted = Vec::new();
-    for (count, noun) in counts {
-        if count > limit {
-            omitted.push(format_count((count - limit) as u64, noun));
+    for (count, noun) in omitted_counts {
+        if count > 0 {
+            omitted.push(format_count(count as u64, noun));
         }
     }
     if !omitted.is_empty() {
         sentences.push(format!("Not shown: {}.", omitted.join(", ")));
     }
     sentences
+}
+
+/// Names failures with one phrase per node, so that the sentence stays short in a long run.
+fn further_failures_sentence(failures: &[&NodeFailureReport]) -> Option<String> {
+    let mut starts_by_node: BTreeMap<NodeId, Vec<f64>> = BTreeMap::new();
+    for failure in failures {
+        starts_by_node.entry(failure.node).or_default().push(failure.from_s);
+    }
+    let mut phrases = Vec::new();
+    for (node, starts) in starts_by_node {
+        phrases.push(match starts[..] {
+            [from_s] if from_s < 0.0 => format!("node {node} before the load"),
+            [from_s] => format!("node {node} at {from_s:.1} s"),
+            _ => format!("node {node} ({} times)", starts.len()),
+        });
+    }
+    if phrases.is_empty() { None } else { Some(format!("Further failures: {}.", phrases.join(", "))) }
 }
 
 /// Returns the elections since the start of the load that did not replace a failed coordinator.
@@ -193,15 +232,15 @@ fn election_sentence(election: &Election) -> String {
     format!("Node {} became coordinator at {:.1} s{reason}.", election.coordinator(), election.at_s)
 }
 
-/// Describes the first `limit` failures and their recoveries. Returns each text with the time of its failure.
-fn failures_with_recoveries(report: &LoadTestReport, limit: usize) -> Vec<(f64, String)> {
+/// Describes failures and their recoveries. Returns each text with the time of its failure.
+fn failures_with_recoveries(failures: &[&NodeFailureReport], report: &LoadTestReport) -> Vec<(f64, String)> {
     // The note explains what log entries are. It is added to the first recovery that synced any.
     let has_own_nodes = report.run.attached.is_empty();
     let entries_note =
         if has_own_nodes { " (election records and the demo's own writes)" } else { " (election records and writes)" };
     let mut has_explained_entries = false;
     let mut sentences = Vec::new();
-    for failure in report.failures.iter().take(limit) {
+    for failure in failures {
         let node = failure.node;
         let mut text = failure_sentence(failure, report);
         if let Some(recovery) = &failure.recovery
@@ -250,9 +289,7 @@ pub(crate) fn format_failover(failover: Failover) -> Option<String> {
     if !failover.is_known() {
         return None;
     }
-    let Failover { took_ms, error_ms, .. } = failover;
-    let error = if error_ms > took_ms / 10.0 { format!(" (±{})", format_ms(error_ms)) } else { String::new() };
-    Some(format!("{}{error}", format_ms(took_ms)))
+    Some(format_ms_with_error(failover.took_ms, failover.error_ms))
 }
 
 fn failure_sentence(failure: &NodeFailureReport, report: &LoadTestReport) -> String {

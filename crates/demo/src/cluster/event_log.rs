@@ -11,7 +11,8 @@ use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::protocol::narration;
 use image_cloud_base::protocol::status::NodeState;
 
-use crate::format::{format_ms, printable, seconds_since};
+use super::clock_offset::Exchange;
+use crate::format::{format_ms, format_ms_with_error, printable, seconds_since};
 
 /// A node's `Recovered` event and its change to Active belong to the same recovery if they are closer than this.
 const SAME_RECOVERY_MS: u64 = 100;
@@ -41,8 +42,8 @@ struct PendingLine {
 enum Outage {
     /// The node is stopping, or does not respond to a peer. It may turn out to be running.
     Unconfirmed,
-    /// The node is known to have failed at this time.
-    Confirmed { since_ms: u64 },
+    /// The node is known to have failed at this time, give or take `error_ms`.
+    Confirmed { since_ms: u64, error_ms: u64 },
 }
 
 impl EventLog {
@@ -52,12 +53,15 @@ impl EventLog {
     }
 
     /// Adds a failure that the demo has injected. The node's own report of it is then omitted.
-    pub(crate) fn add_failure(&mut self, at_unix_ms: u64, node: NodeId) {
+    pub(crate) fn add_failure(&mut self, command: Exchange, node: NodeId) {
+        // The node failed at some point between the command and its response.
+        let at_unix_ms = command.sent_ms.midpoint(command.received_ms);
+        let error_ms = command.received_ms - at_unix_ms;
         // An unconfirmed outage may have been a false alarm, so it must not suppress this line.
         if self.has_unconfirmed_outage(node) {
             self.shown_outages.remove(&node);
         }
-        let line = self.on_outage(node, Outage::Confirmed { since_ms: at_unix_ms }, "failed (simulated)");
+        let line = self.on_outage(node, Outage::Confirmed { since_ms: at_unix_ms, error_ms }, "failed (simulated)");
         if let Some(text) = line {
             self.add(at_unix_ms, text);
         }
@@ -140,7 +144,7 @@ impl EventLog {
         // The reason for a simulated failure states its planned length. Omit that, because the demo may end the failure
         // earlier.
         let why = if why.starts_with("simulated") { "simulated" } else { why };
-        let outage = Outage::Confirmed { since_ms: event.at_unix_ms };
+        let outage = Outage::Confirmed { since_ms: event.at_unix_ms, error_ms: 0 };
         self.on_outage(event.node, outage, &format!("failed ({})", printable(why)))
     }
 
@@ -175,7 +179,7 @@ impl EventLog {
     fn on_recovering(&mut self, event: &NodeEvent) -> String {
         let outage = self.shown_outages.remove(&event.node);
         let downtime_suffix = match outage {
-            Some(Outage::Confirmed { since_ms }) => {
+            Some(Outage::Confirmed { since_ms, .. }) => {
                 let down_ms = event.at_unix_ms.saturating_sub(since_ms) as f64;
                 format!(" after {} down", format_ms(down_ms))
             }
@@ -193,11 +197,10 @@ impl EventLog {
         self.coordinator = Some(event.node);
 
         let failover_suffix = match predecessor.and_then(|node| self.shown_outages.get(&node)) {
-            Some(&Outage::Confirmed { since_ms }) => {
-                // This is an estimate. The final report has the exact time, from the failed node's own events.
+            Some(&Outage::Confirmed { since_ms, error_ms }) => {
+                // The final report has the exact time, from the failed node's own events. It lies within this estimate.
                 let failover_ms = event.at_unix_ms.saturating_sub(since_ms) as f64;
-                let rounded_ms = (failover_ms / 10.0).round() * 10.0;
-                format!(" after about {}", format_ms(rounded_ms))
+                format!(" after about {}", format_ms_with_error(failover_ms, error_ms as f64))
             }
             _ => String::new(),
         };
@@ -229,13 +232,30 @@ mod tests {
     use super::*;
     use crate::test_fixtures::{self, START_UNIX_MS as START};
 
+    fn command(sent_ms: u64, received_ms: u64) -> Exchange {
+        Exchange { sent_ms: START + sent_ms, received_ms: START + received_ms }
+    }
+
+    #[test]
+    fn failover_time_shows_the_error_of_a_slow_command() {
+        // The node fails at 2000 ms, and its successor is elected 180 ms later.
+        let elected = test_fixtures::events().remove(2);
+        for (sent_ms, received_ms, expected) in
+            [(1999, 2003, "179 ms:"), (2000, 2140, "110 ms (±70 ms):"), (1900, 2000, "230 ms (±50 ms):")]
+        {
+            let mut log = EventLog { coordinator: Some(NodeId(1)), ..EventLog::default() };
+            log.add_failure(command(sent_ms, received_ms), NodeId(1));
+            test_fixtures::assert_phrases(&log.apply_event(&elected, &[]).unwrap(), &[expected]);
+        }
+    }
+
     #[test]
     fn each_event_has_one_line_however_the_polls_divide_them() {
         let (failed_node, others): (Vec<_>, Vec<_>) =
             test_fixtures::events().into_iter().skip(1).partition(|event| event.node == NodeId(1));
         for split in 0..=2 {
             let mut log = EventLog { coordinator: Some(NodeId(1)), ..EventLog::default() };
-            log.add_failure(START + 2000, NodeId(1));
+            log.add_failure(command(2000, 2000), NodeId(1));
             assert_eq!(log.take_due_lines(START + 1900, START), [""; 0], "an earlier event may still arrive");
             [&others, &failed_node[..split], &failed_node[split..]]
                 .into_iter()
@@ -278,7 +298,7 @@ mod tests {
     fn peer_ends_only_an_unconfirmed_outage() {
         let mut log = EventLog::default();
         log.on_outage(NodeId(1), Outage::Unconfirmed, "stopped responding");
-        log.add_failure(START, NodeId(2));
+        log.add_failure(command(0, 0), NodeId(2));
         let back = |peer| test_fixtures::event(3, 1, 0, NodeEventKind::PeerBack { peer: NodeId(peer) });
         assert_eq!(log.apply_event(&back(2), &[]), None);
         assert_eq!(log.apply_event(&back(1), &[]).unwrap(), "node 1 is reachable again");

@@ -19,6 +19,7 @@ use image_cloud_client::observe::{ClusterOverview, ClusterPollResult};
 use image_cloud_client::{ClientError, ClientSettings};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
+use super::clock_offset::Exchange;
 use super::event_log::{EventLog, format_line};
 use super::history::{ClusterHistory, ClusterObservations};
 use super::local_cluster::LocalClusterError;
@@ -146,9 +147,7 @@ impl DemoClusterObserver {
         let coordinator = self.history().coordinator().map(|elected| elected.node);
         let mut event_log = self.event_log.lock();
         event_log.coordinator = coordinator;
-        // The node failed at some point between the command and its response.
-        let failed_ms = sent_ms.midpoint(self.now_ms());
-        event_log.add_failure(failed_ms, node);
+        event_log.add_failure(Exchange { sent_ms, received_ms: self.now_ms() }, node);
     }
 
     /// Records a failure event on behalf of a killed node. `reason` is the reason to display.
@@ -317,7 +316,6 @@ mod tests {
     use image_cloud_base::id::Term;
 
     use super::*;
-    use crate::cluster::clock_offset::Exchange;
 
     #[test]
     fn settled_requires_active_nodes_and_coordinator() {

@@ -4,7 +4,7 @@ use image_cloud_client::observe::describe_events::format_nodes;
 
 use crate::analyze::balance::{describe_balance, describe_simulated_loads};
 use crate::analyze::majority::explain_client_decisions;
-use crate::analyze::narrative::{self, MAX_SENTENCES};
+use crate::analyze::narrative::{self, HistoryLimits};
 use crate::analyze::report::{LoadTestReport, RunReport};
 use crate::cluster::replica_comparison::ReplicaVerdict;
 use crate::console::terminal::TerminalTextStyle::{Bad, Bold, Good};
@@ -18,23 +18,25 @@ use crate::render::sections::{format_rights_summary, format_threshold_value};
 const MAX_LINES: usize = 21;
 const COLUMNS: usize = 80;
 
-/// Renders the summary, with as many failures as fit on one screen, and at least one.
+/// Renders the summary, with as many events as fit on one screen.
 pub fn render_summary(report: &LoadTestReport, all_recovered: bool, color: ColorMode) -> String {
     render_run_summary(&RunReport::from(report), all_recovered, color)
 }
 
 /// Like [`render_summary`], with the run's own warnings.
 pub(crate) fn render_run_summary(report: &RunReport, all_recovered: bool, color: ColorMode) -> String {
-    for max_failures in (2..=MAX_SENTENCES).rev() {
-        let text = render_with_failure_limit(report, max_failures, all_recovered, color);
+    // Other events give way first, so that both failures of the default scenario keep their sentences.
+    let without_third_failure = [2, 1, 0].map(|other_events| HistoryLimits { failures: 2, other_events });
+    for limits in [HistoryLimits::FULL].into_iter().chain(without_third_failure) {
+        let text = render_with_limits(report, limits, all_recovered, color);
         if text.lines().count() <= MAX_LINES {
             return text;
         }
     }
-    render_with_failure_limit(report, 1, all_recovered, color)
+    render_with_limits(report, HistoryLimits { failures: 1, other_events: 1 }, all_recovered, color)
 }
 
-fn render_with_failure_limit(report: &RunReport, max_failures: usize, all_recovered: bool, color: ColorMode) -> String {
+fn render_with_limits(report: &RunReport, limits: HistoryLimits, all_recovered: bool, color: ColorMode) -> String {
     let mut text = format!("\n{}\n\n", paint(&format_headline(&report.metrics), Bold, color));
     if let Some(requests) = describe_requests(report) {
         text += &row("Requests", Bold, &[requests], color);
@@ -42,7 +44,7 @@ fn render_with_failure_limit(report: &RunReport, max_failures: usize, all_recove
     let duration = format!("{:.2} s ({})", report.totals.duration_s, narrative::describe_load(report));
     text += &row("Duration", Bold, &[duration], color);
     text += &row("Balancing", Bold, &balancing_paragraphs(report), color);
-    text += &row("Failures", Bold, &narrative::history_sentences(report, max_failures), color);
+    text += &row("Failures", Bold, &narrative::history_sentences(report, limits), color);
     if let Some(replicas) = describe_replicas(report) {
         let style = if report.additions.replicas.are_different() { Bad } else { Bold };
         text += &row("Replicas", style, &[replicas], color);
@@ -155,8 +157,14 @@ fn limit_paragraphs(report: &LoadTestReport) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use image_cloud_base::id::NodeId;
+    use rand::rngs::SmallRng;
+    use rand::{RngExt, SeedableRng};
+
     use super::*;
-    use crate::test_fixtures::sample_report;
+    use crate::analyze::failure::{NodeFailureReport, NodeUnavailabilityKind};
+    use crate::analyze::leadership::Election;
+    use crate::test_fixtures::{assert_phrases, sample_report};
 
     #[test]
     fn summary_fits_one_screen_with_any_number_of_failures() {
@@ -177,6 +185,36 @@ mod tests {
                 "{screen}"
             );
             assert!(render_summary(&report, true, ColorMode::On).contains("\u{1b}[1;31mFAIL"));
+        }
+    }
+
+    #[test]
+    fn planned_failures_appear_whatever_else_happened() {
+        for seed in 0..40 {
+            let mut rng = SmallRng::seed_from_u64(seed);
+            let mut report = sample_report();
+            report.thresholds.clear();
+            report.error_examples.clear();
+            let template = report.failures.remove(0);
+            let mut planned = Vec::new();
+            for index in 0..rng.random_range(2..9) {
+                let from_s = f64::from(index * 10);
+                let is_planned = rng.random();
+                let loss = if is_planned { NodeUnavailabilityKind::Failed } else { NodeUnavailabilityKind::Silent };
+                let node = NodeId(10 + index);
+                report.failures.push(NodeFailureReport { node, loss, from_s, until_s: None, ..template.clone() });
+                report.elections.push(Election { at_s: from_s, ..report.elections[0].clone() });
+                if is_planned {
+                    planned.push(node);
+                }
+            }
+            let screen = render_summary(&report, true, ColorMode::Off);
+            for (position, node) in planned.iter().enumerate() {
+                // The scenario has two failures, which get whole sentences.
+                let phrase =
+                    if position < 2 { format!("Node {node}, the coordinator, failed") } else { format!("ode {node}") };
+                assert_phrases(&screen, &[&phrase]);
+            }
         }
     }
 }

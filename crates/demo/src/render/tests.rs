@@ -6,7 +6,7 @@ use serde_json::{from_value, json};
 use super::sections;
 use super::summary::{describe_replicas, render_summary};
 use super::utilization::utilization;
-use crate::analyze::narrative::{history_sentences, summarize, warnings};
+use crate::analyze::narrative::{HistoryLimits, history_sentences, summarize, warnings};
 use crate::analyze::report::RunReport;
 use crate::analyze::silences::ConnectionLoss;
 use crate::cluster::clock_offset::NodeClock;
@@ -125,14 +125,15 @@ fn warnings_take_the_worst_period_and_add_up_the_writes() {
 #[test]
 fn history_is_in_order_of_time_and_counts_what_it_omits() {
     let mut report = sample_report();
-    report.failures = vec![report.failures[0].clone(); 3];
+    report.failures = vec![report.failures[0].clone(); 4];
+    report.failures[0].loss = crate::analyze::failure::NodeUnavailabilityKind::Silent;
     report.connection_losses =
         vec![ConnectionLoss { node: NodeId(3), from_s: 0.5, until_s: Some(1.7), was_running: true }; 4];
     let expected = [
         "node 3 at 0.5 s for 1.2 s. It kept running. Node 1, the coordinator, failed",
-        "Not shown: 2 more failures, 3 more lost connections.",
+        "Further failures: node 1 (2 times). Not shown: 1 more failure, 3 more lost connections.",
     ];
-    assert_phrases(&history_sentences(&report, 1).join(" "), &expected);
+    assert_phrases(&history_sentences(&report, HistoryLimits { failures: 1, other_events: 1 }).join(" "), &expected);
     assert_phrases(&sections::failures(&report).to_text(), &["0.50 s node 3 1.20 s running"]);
 }
 
