@@ -38,7 +38,9 @@ use crate::record::condition_list::ConditionList;
 use crate::record::manifest::RunManifest;
 use crate::record::metrics::LoadTestMetrics;
 use crate::record::request_csv::{self, RequestSource};
-use crate::record::run_directory::{REPORT_FILES, TAGGED_LOG_FILE};
+use crate::record::run_directory::{
+    HISTOGRAM_CHART_FILE, LOAD_CHART_FILE, PERCENTILE_CHART_FILE, REPORT_FILES, TAGGED_LOG_FILE,
+};
 use crate::record::run_record::{MANIFEST_FILE, MAX_DURATION, RunRecord, SCHEMA_VERSION};
 
 /// A timed run gets a note if its last responses extend it beyond this multiple of its duration.
@@ -47,8 +49,8 @@ const NOTABLE_OVERRUN: f64 = 1.1;
 /// Returns the report of a run directory.
 pub(crate) fn report_of(record: &RunRecord) -> RunReport {
     let mut report = analyze(&record.manifest, &record.events, record.requests.as_ref());
-    let files = REPORT_FILES.into_iter().chain([request_csv::FILE_NAME, MANIFEST_FILE, TAGGED_LOG_FILE]);
-    report.files = files.map(|name| record.directory.join(name).display().to_string()).collect();
+    report.files =
+        file_names(&report).into_iter().map(|name| record.directory.join(name).display().to_string()).collect();
     report.notes.extend(record.warnings.iter().cloned());
     let manifest = &record.manifest;
     // The story ends with the nodes' shares, which these loads explain.
@@ -74,6 +76,19 @@ pub(crate) fn report_of(record: &RunRecord) -> RunReport {
         warnings,
     };
     RunReport { base: report, additions }
+}
+
+/// Returns the files of a run, apart from the node logs.
+fn file_names(report: &LoadTestReport) -> Vec<&'static str> {
+    let mut names = Vec::from(REPORT_FILES);
+    names.extend([request_csv::FILE_NAME, MANIFEST_FILE, TAGGED_LOG_FILE]);
+    if report.node_load.highest().is_some() {
+        names.push(LOAD_CHART_FILE);
+    }
+    if report.metrics.latency_ms.is_some() {
+        names.extend([HISTOGRAM_CHART_FILE, PERCENTILE_CHART_FILE]);
+    }
+    names
 }
 
 fn no_random_failure_warning(manifest: &RunManifest, report: &LoadTestReport) -> Option<String> {

@@ -20,6 +20,14 @@ pub struct NodeLoadHistory {
     pub by_node: BTreeMap<NodeId, Vec<Option<f64>>>,
 }
 
+impl NodeLoadHistory {
+    /// Returns the highest load of any node, or `None` if no load was sampled.
+    pub(crate) fn highest(&self) -> Option<f64> {
+        let known_loads = self.by_node.values().flatten().filter_map(|load| *load);
+        known_loads.reduce(f64::max)
+    }
+}
+
 impl Default for NodeLoadHistory {
     fn default() -> Self {
         NodeLoadRecorder::default().history()

@@ -9,13 +9,19 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use super::request_csv;
-use super::run_directory::{REPORT_FILES, TAGGED_LOG_FILE};
+use super::run_directory::{
+    HISTOGRAM_CHART_FILE, LOAD_CHART_FILE, PERCENTILE_CHART_FILE, REPORT_FILES, TAGGED_LOG_FILE,
+};
 use super::run_record::{EVENTS_FILE, MANIFEST_FILE, read_json};
 
 /// The subdirectory of a run that holds each machine's own record.
 pub(crate) const PARTS_DIRECTORY: &str = "machines";
 /// The first bytes of every `requests.csv`.
 const REQUESTS_HEADER_START: &[u8] = b"request,client,operation,";
+/// The first bytes of every chart file.
+const CHART_START: &[u8] = br#"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 680 "#;
+/// The files that not every finished run has.
+const OPTIONAL_CHARTS: [&str; 3] = [LOAD_CHART_FILE, HISTOGRAM_CHART_FILE, PERCENTILE_CHART_FILE];
 
 /// Returns whether `directory` holds an earlier run. Fails if a new run would overwrite any other file.
 pub(crate) fn check_replaceable(directory: &Path) -> Result<bool, String> {
@@ -24,6 +30,8 @@ pub(crate) fn check_replaceable(directory: &Path) -> Result<bool, String> {
     // events file, because it writes that file before any report.
     let is_finished_run = (has_requests || has_report(directory)) && directory.join(EVENTS_FILE).is_file();
     if is_finished_run {
+        let is_users_file = |name: &&str| !starts_with(&directory.join(name), CHART_START);
+        check_unused(directory, OPTIONAL_CHARTS.into_iter().filter(is_users_file))?;
         return Ok(true);
     }
     if has_requests {
@@ -132,7 +140,7 @@ fn is_part(path: &Path) -> bool {
 
 /// Returns the names of the files that a run writes, apart from the node logs.
 fn run_files() -> impl Iterator<Item = &'static str> {
-    REPORT_FILES.into_iter().chain([request_csv::FILE_NAME, MANIFEST_FILE, TAGGED_LOG_FILE])
+    REPORT_FILES.into_iter().chain([request_csv::FILE_NAME, MANIFEST_FILE, TAGGED_LOG_FILE]).chain(OPTIONAL_CHARTS)
 }
 
 fn has_report(directory: &Path) -> bool {
@@ -140,10 +148,14 @@ fn has_report(directory: &Path) -> bool {
 }
 
 fn has_requests(directory: &Path) -> bool {
-    let Ok(mut file) = File::open(directory.join(request_csv::FILE_NAME)) else { return false };
-    let mut start = [0; REQUESTS_HEADER_START.len()];
+    starts_with(&directory.join(request_csv::FILE_NAME), REQUESTS_HEADER_START)
+}
+
+fn starts_with(path: &Path, expected: &[u8]) -> bool {
+    let Ok(mut file) = File::open(path) else { return false };
+    let mut start = vec![0; expected.len()];
     let result = file.read_exact(&mut start);
-    result.is_ok() && start == REQUESTS_HEADER_START
+    result.is_ok() && start == expected
 }
 
 /// Returns the number of nodes whose logs belong to a finished run. A run that attached to an existing cluster has no
@@ -171,7 +183,7 @@ fn list_directory(directory: &Path) -> impl Iterator<Item = PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test_fixtures::{manifest, write_run};
+    use crate::test_fixtures::{manifest, sample_records, write_run};
 
     #[test]
     fn copied_file_does_not_make_a_run() {
@@ -221,5 +233,19 @@ mod tests {
         rotate_logs(out, 1).unwrap();
         let renamed = ["node-1.log.1", "node-2.log.2", "node-3.log.1"].map(|name| fs::read_to_string(out.join(name)));
         assert_eq!(renamed.map(Result::unwrap), ["node-1.log", "node-2.log", "node-3.log"]);
+    }
+
+    #[test]
+    fn earlier_runs_charts_are_replaced_but_not_the_users_files_of_those_names() {
+        let temporary = tempfile::tempdir().unwrap();
+        let out = temporary.path();
+        write_run(out, manifest(), Vec::new(), &sample_records());
+        assert!(out.join(HISTOGRAM_CHART_FILE).exists());
+        fs::write(out.join(LOAD_CHART_FILE), "<svg>mine</svg>").unwrap();
+        assert!(check_replaceable(out).unwrap_err().contains("load.svg already exists"));
+
+        fs::remove_file(out.join(LOAD_CHART_FILE)).unwrap();
+        remove(out, 0, None);
+        assert_eq!(list_directory(out).count(), 0);
     }
 }

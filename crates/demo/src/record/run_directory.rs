@@ -22,6 +22,11 @@ const COPY_MARKER_FILE: &str = ".copy";
 pub const REPORT_FILES: [&str; 7] =
     ["report.html", "report.txt", "report.json", "run.svg", "latency.hgrm", "run.hlog", "events.jsonl"];
 
+/// The charts of `report.html` besides the timeline. A run has only those for which it has data.
+pub(crate) const LOAD_CHART_FILE: &str = "load.svg";
+pub(crate) const HISTOGRAM_CHART_FILE: &str = "latency-histogram.svg";
+pub(crate) const PERCENTILE_CHART_FILE: &str = "latency-percentiles.svg";
+
 /// Like `run.hlog`, with further histograms that are tagged by operation and node. They need a separate file, because
 /// some tools ignore the tags and would add all histograms up.
 pub(crate) const TAGGED_LOG_FILE: &str = "tagged.hlog";

@@ -3,6 +3,7 @@
 use crate::analyze::statistics::LatencyDistribution;
 use crate::format::{format_count, format_significant};
 use crate::record::metrics::LatencyPercentilesMs;
+use crate::record::run_directory::{HISTOGRAM_CHART_FILE, PERCENTILE_CHART_FILE};
 use crate::render::chart::{Canvas, Fill, Panel, Scale, Stroke, format_tick};
 use crate::render::page;
 use crate::render::svg::node_color;
@@ -28,9 +29,18 @@ const POINTS_PER_TICK: usize = 30;
 
 /// Renders the section with both charts, or nothing if there are no samples.
 pub(crate) fn distribution_section(latencies: &LatencyDistribution) -> String {
-    let Some(summary) = latencies.summary() else { return String::new() };
-    let charts = page::columns(&[histogram(latencies, &summary), percentile_curve(latencies, &summary)]);
-    page::section("Latency distribution (successful requests)", &charts)
+    let Some(charts) = draw_charts(latencies) else { return String::new() };
+    let figures = charts.map(|(_, canvas)| canvas.into_figure());
+    page::section("Latency distribution (successful requests)", &page::columns(&figures))
+}
+
+/// Returns both charts with the names of their files, or `None` if there are no samples.
+pub(super) fn draw_charts(latencies: &LatencyDistribution) -> Option<[(&'static str, Canvas); 2]> {
+    let summary = latencies.summary()?;
+    Some([
+        (HISTOGRAM_CHART_FILE, histogram(latencies, &summary)),
+        (PERCENTILE_CHART_FILE, percentile_curve(latencies, &summary)),
+    ])
 }
 
 /// Counts the samples in equally wide intervals of `axis`.
@@ -44,7 +54,7 @@ fn count_by_bar(latencies: &LatencyDistribution, axis: Scale) -> [u64; BARS] {
     counts
 }
 
-fn histogram(latencies: &LatencyDistribution, summary: &LatencyPercentilesMs) -> String {
+fn histogram(latencies: &LatencyDistribution, summary: &LatencyPercentilesMs) -> Canvas {
     let axis = Scale::log(summary.min, summary.max);
     let counts = count_by_bar(latencies, axis);
     let highest = counts.iter().copied().max().unwrap_or(0).max(MIN_AXIS_COUNT);
@@ -68,10 +78,10 @@ fn histogram(latencies: &LatencyDistribution, summary: &LatencyPercentilesMs) ->
     canvas.legend(LEGEND_BASELINE, &markers.map(|(name, _)| (Stroke::Class(name), name)));
     let ticks = axis.ticks().into_iter().map(|ms| (axis.fraction(ms), format_tick(ms)));
     canvas.x_axis(BOTTOM, ticks, "Latency (ms, log scale)");
-    canvas.into_figure()
+    canvas
 }
 
-fn percentile_curve(latencies: &LatencyDistribution, summary: &LatencyPercentilesMs) -> String {
+fn percentile_curve(latencies: &LatencyDistribution, summary: &LatencyPercentilesMs) -> Canvas {
     // The x axis is logarithmic: each step, or *decade*, leaves a tenth as many slower samples. So p90 is one decade
     // from the left and p99 is two. With n samples, it takes log10(n) decades to reach the slowest one.
     let decades_to_slowest = (latencies.count() as f64).log10().ceil() as usize;
@@ -102,7 +112,7 @@ fn percentile_curve(latencies: &LatencyDistribution, summary: &LatencyPercentile
     }
     let ticks = (0..=decades).map(|decade| (decade as f64 / decades as f64, PERCENTILE_TICKS[decade].to_owned()));
     canvas.x_axis(BOTTOM, ticks, "Percentile");
-    canvas.into_figure()
+    canvas
 }
 
 /// Returns the position of a quantile on the percentile axis: 1 for 0.9, 2 for 0.99, and so on.
@@ -141,8 +151,8 @@ mod tests {
         // The histogram spans 0.01 ms to 1 ms. The curve spans two decades, and rises by 156 pixels per millisecond.
         let summary = LatencyPercentilesMs { min: 0.011, ..latencies.summary().unwrap() };
         let lines = [r#"x2="84.95%" y2="190.0" class="p50""#, r#"x2="98.89%" y2="190.0" class="p95""#];
-        assert_phrases(&histogram(&latencies, &summary), &lines);
+        assert_phrases(&histogram(&latencies, &summary).into_figure(), &lines);
         let points = [r#"cx="15.05%" cy="112.0""#, r#"cx="65.05%" cy="41.8""#, " 500.0,49.6 "];
-        assert_phrases(&percentile_curve(&latencies, &summary), &points);
+        assert_phrases(&percentile_curve(&latencies, &summary).into_figure(), &points);
     }
 }

@@ -6,10 +6,10 @@ use std::path::Path;
 
 use anyhow::Result;
 
-use super::{hdr_histogram, html, json, svg, text};
+use super::{distribution, hdr_histogram, html, json, svg, text};
 use crate::analyze::report::RunReport;
 use crate::load::request_record::LoadRequestRecord;
-use crate::record::run_directory::{REPORT_FILES, TAGGED_LOG_FILE};
+use crate::record::run_directory::{LOAD_CHART_FILE, REPORT_FILES, TAGGED_LOG_FILE};
 use crate::record::run_record::write_file;
 
 /// Writes the files that are derived from a run's record. `report.json` comes last, and marks the run as complete.
@@ -21,7 +21,14 @@ pub(crate) fn write_report_files(
     let [html_file, text_file, json_file, svg_file, hgrm_file, hlog_file, _events_file] = REPORT_FILES;
     write_text(&directory.join(html_file), &html::render_run_report(report))?;
     write_text(&directory.join(text_file), &text::render_run_report(report))?;
-    write_text(&directory.join(svg_file), &svg::RunTimeline::new(report).draw().into_file())?;
+    let timeline = svg::RunTimeline::new(report);
+    write_text(&directory.join(svg_file), &timeline.draw().into_file())?;
+    if let Some(chart) = timeline.load_file() {
+        write_text(&directory.join(LOAD_CHART_FILE), &chart)?;
+    }
+    for (name, canvas) in distribution::draw_charts(&report.latencies).into_iter().flatten() {
+        write_text(&directory.join(name), &canvas.into_file())?;
+    }
     write_text(&directory.join(hgrm_file), &hdr_histogram::format_hgrm(&report.latencies))?;
 
     let tagged_log = directory.join(TAGGED_LOG_FILE);
@@ -47,4 +54,44 @@ fn copy_untagged_lines(source: &Path, destination: &Path) -> Result<()> {
         }
         Ok(())
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::fs;
+
+    use image_cloud_base::id::NodeId;
+
+    use crate::render::chart::assert_readable;
+    use crate::test_fixtures::{events, manifest, sample_records, write_run};
+
+    #[test]
+    fn each_chart_of_the_page_is_a_listed_file() {
+        for (has_loads, request_count) in [(true, 61), (true, 1), (true, 0), (false, 61), (false, 0)] {
+            let directory = tempfile::tempdir().unwrap();
+            let mut manifest = manifest();
+            if has_loads {
+                manifest.cluster.node_load.by_node.insert(NodeId(1), vec![Some(0.5), Some(2.0)]);
+            }
+            let report = write_run(directory.path(), manifest, events(), &sample_records()[..request_count]);
+            let paths = fs::read_dir(directory.path()).unwrap().map(|entry| entry.unwrap().path());
+            let written: BTreeSet<String> = paths.map(|path| path.display().to_string()).collect();
+            assert_eq!(written, BTreeSet::from_iter(report.files));
+
+            let mut saved_charts = BTreeSet::new();
+            for path in written.iter().filter(|path| path.ends_with(".svg")) {
+                let svg = fs::read_to_string(path).unwrap();
+                assert_readable(&svg);
+                saved_charts.extend(chart_descriptions(&svg));
+            }
+            let page = fs::read_to_string(directory.path().join("report.html")).unwrap();
+            assert_eq!(saved_charts, chart_descriptions(&page));
+        }
+    }
+
+    fn chart_descriptions(markup: &str) -> BTreeSet<String> {
+        let after_labels = markup.split("role=\"img\" aria-label=\"").skip(1);
+        after_labels.map(|rest| rest.split_once('"').unwrap().0.to_owned()).collect()
+    }
 }

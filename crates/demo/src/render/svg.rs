@@ -143,23 +143,36 @@ impl<'a> RunTimeline<'a> {
 
     /// Renders each node's load over time as HTML, or `None` if no load was sampled.
     pub(super) fn load_figure(&self) -> Option<String> {
-        let history = &self.report.node_load;
-        let known_loads = history.by_node.values().flatten().filter_map(|load| *load);
-        let highest = known_loads.reduce(f64::max)?;
+        let canvas = self.draw_load()?;
+        Some(chart::legend(self.node_legend()) + &canvas.into_figure())
+    }
+
+    /// Like [`load_figure`](Self::load_figure), as an SVG file.
+    pub(super) fn load_file(&self) -> Option<String> {
+        let mut canvas = self.draw_load()?;
+        canvas.append_legend(&self.node_legend());
+        Some(canvas.into_file())
+    }
+
+    fn node_legend(&self) -> Vec<(Stroke, String)> {
+        let rows = self.report.nodes.iter().enumerate();
+        rows.map(|(position, row)| (Stroke::Color(node_color(position)), format!("node {}", row.node))).collect()
+    }
+
+    fn draw_load(&self) -> Option<Canvas> {
+        let highest = self.report.node_load.highest()?;
         let panel = Panel { top: 34.0, bottom: 190.0, scale: Scale::linear(highest.max(1.0)) };
         let mut canvas = Canvas::new(panel.bottom + AXIS_HEIGHT, "Load of each node over time");
         self.draw_failure_bands(&mut canvas, &panel);
         canvas.grid(&panel, "Load");
 
-        let mut legend = Vec::new();
         for (position, row) in self.report.nodes.iter().enumerate() {
             let stroke = Stroke::Color(node_color(position));
             draw_curve_with_gaps(&mut canvas, &self.load_points(row.node, &panel), stroke);
-            legend.push((stroke, format!("node {}", row.node)));
         }
         self.draw_elections(&mut canvas, panel.top, panel.bottom);
         self.draw_time_axis(&mut canvas, panel.bottom);
-        Some(chart::legend(legend) + &canvas.into_figure())
+        Some(canvas)
     }
 
     /// Returns a point in the middle of each sampling interval, or `None` where the node's load is unknown.
@@ -525,7 +538,13 @@ mod tests {
             report.failures.push(NodeFailureReport { node, from_s, ..report.failures[0].clone() });
         }
         report.failures.remove(0);
-        chart::assert_readable(&RunTimeline::new(&RunReport::from(&report)).draw().into_file());
+        report.node_load.by_node.insert(NodeId(1), vec![Some(1.0)]);
+        let report = RunReport::from(&report);
+        let timeline = RunTimeline::new(&report);
+        chart::assert_readable(&timeline.draw().into_file());
+        let load_file = timeline.load_file().unwrap();
+        chart::assert_readable(&load_file);
+        assert!((1..=9).all(|node| load_file.contains(&format!(">node {node}</text>"))), "{load_file}");
     }
 
     #[test]

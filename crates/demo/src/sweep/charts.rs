@@ -15,7 +15,7 @@ use super::measurements::{LINEAR, OFFERED};
 use super::plan::Combination;
 use super::results::{CombinationSummary, Spread, SweepResults, format_range, group_along_axis};
 use crate::render::chart::{
-    self, Canvas, FILE_PLOT_WIDTH, Fill, LINE_HEIGHT, Panel, Scale, Stroke, legend_entry_width, text_width, wrap_label,
+    self, Canvas, FILE_PLOT_WIDTH, Fill, LINE_HEIGHT, Panel, Scale, Stroke, text_width, wrap_label,
 };
 use crate::render::svg::node_color;
 
@@ -32,9 +32,6 @@ const PANEL_HEIGHT: f64 = 190.0;
 const TITLE_HEIGHT: f64 = 34.0;
 const X_AXIS_HEIGHT: f64 = 42.0;
 
-const LEGEND_LINE_HEIGHT: f64 = 18.0;
-/// The distance from the top of a legend line to the baseline of its text.
-const LEGEND_BASELINE: f64 = 12.0;
 /// The least space between two labels, in pixels.
 const LABEL_MARGIN: f64 = 6.0;
 const X_CENTER: f64 = 0.5;
@@ -91,17 +88,11 @@ pub fn explain_omitted_charts(results: &SweepResults) -> Vec<String> {
 fn render_svg(results: &SweepResults, groups: &[FigureGroup]) -> Option<String> {
     let plots = build_plots(results, groups);
     let title = plots.first()?.group.title;
-    let height = plots.iter().map(Plot::height_with_legend).sum();
-    let mut canvas = Canvas::new(height, title);
-    let mut top = 0.0;
+    let mut canvas = Canvas::new(0.0, title);
     for plot in plots {
+        let top = canvas.extend(plot.height());
         plot.draw(&mut canvas, top);
-        top += plot.height();
-        for line in plot.legend().chunks(plot.legend_entries_per_line()) {
-            let entries: Vec<_> = line.iter().map(|(stroke, name)| (*stroke, name.as_str())).collect();
-            canvas.legend(top + LEGEND_BASELINE, &entries);
-            top += LEGEND_LINE_HEIGHT;
-        }
+        canvas.append_legend(&plot.legend());
     }
     Some(canvas.into_file())
 }
@@ -269,20 +260,10 @@ impl Plot<'_> {
         named.map(|series| (series.stroke, format!("{} {}", series.marker, series.name))).collect()
     }
 
-    fn legend_entries_per_line(&self) -> usize {
-        let widest = self.legend().iter().map(|(_, name)| legend_entry_width(name)).fold(1.0, f64::max);
-        ((FILE_PLOT_WIDTH / widest) as usize).max(1)
-    }
-
     /// The height of the panel with its title and x axis.
     fn height(&self) -> f64 {
         let label_lines = self.x_axis.labels().iter().map(|(_, label)| label.lines().count()).fold(1, usize::max);
         TITLE_HEIGHT + PANEL_HEIGHT + X_AXIS_HEIGHT + (label_lines - 1) as f64 * LINE_HEIGHT
-    }
-
-    fn height_with_legend(&self) -> f64 {
-        let legend_lines = self.legend().len().div_ceil(self.legend_entries_per_line());
-        self.height() + legend_lines as f64 * LEGEND_LINE_HEIGHT
     }
 }
 

@@ -1,4 +1,4 @@
-//! Compares the timeline's bars and latency curves with `requests.csv`.
+//! Compares the charts' bars, curves and labels with `requests.csv`.
 
 use std::ops::RangeInclusive;
 
@@ -40,6 +40,25 @@ pub fn check(run: &Run, svg: &str) {
     for name in ["p50", "p95", "p99", "max"] {
         layouts.retain(|columns| does_curve_match(run, columns, svg, name));
         assert!(!layouts.is_empty(), "the {name} curve does not match the requests:\n{svg}");
+    }
+}
+
+pub fn check_load(run: &Run, svg: &str) {
+    for node in items(&run.report["nodes"]) {
+        assert!(svg.contains(&format!(">node {}</text>", node["node"])), "the legend lacks a node:\n{svg}");
+    }
+}
+
+pub fn check_histogram(run: &Run, svg: &str) {
+    let counts = between(svg, "<title>", " request").into_iter().map(|count| count.replace(',', ""));
+    let total: usize = counts.map(|count| count.parse::<usize>().unwrap()).sum();
+    assert_eq!(total, run.successes().count(), "{svg}");
+}
+
+pub fn check_percentiles(run: &Run, svg: &str) {
+    for name in ["p50", "p95", "p99"] {
+        let tooltip = between(svg, &format!("<title>{name}:"), "<")[0];
+        assert_shows(tooltip, &numbers_at(&run.report["metrics"]["latency_ms"], name), name);
     }
 }
 

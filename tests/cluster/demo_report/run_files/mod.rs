@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! requests.csv ──▶ report.json ──▶ report.html ──▶ report.txt ──▶ stdout
-//!       └────────▶ latency.hgrm, run.hlog, tagged.hlog, run.svg
+//!       └────────▶ latency.hgrm, run.hlog, tagged.hlog, *.svg
 //! ```
 //!
 //! Each file is compared with the one before it. The checks go through what the demo wrote, so a new file, CSV column,
@@ -39,6 +39,9 @@ pub fn assert_files_agree(sandbox: &DemoSandbox, output: &Output) {
             "report.html" => pages::check_html(&run, &text),
             "report.txt" => pages::check_text(&run, &text, &String::from_utf8_lossy(&output.stdout)),
             "run.svg" => chart::check(&run, &text),
+            "load.svg" => chart::check_load(&run, &text),
+            "latency-histogram.svg" => chart::check_histogram(&run, &text),
+            "latency-percentiles.svg" => chart::check_percentiles(&run, &text),
             "latency.hgrm" => histograms::check_distribution(&run, &text),
             "run.hlog" => histograms::check_untagged_log(&run, &text),
             "tagged.hlog" => histograms::check_tagged_log(&run, &text),

@@ -156,6 +156,28 @@ impl Canvas {
         }
     }
 
+    /// Extends the chart downward by a legend, on as many lines as a file needs.
+    pub(crate) fn append_legend(&mut self, entries: &[(Stroke, String)]) {
+        const LEGEND_LINE_HEIGHT: f64 = 18.0;
+        /// The distance from the top of a line to the baseline of its text.
+        const LEGEND_BASELINE: f64 = 12.0;
+
+        let widest = entries.iter().map(|(_, name)| legend_entry_width(name)).fold(1.0, f64::max);
+        let entries_per_line = ((FILE_PLOT_WIDTH / widest) as usize).max(1);
+        for line in entries.chunks(entries_per_line) {
+            let line: Vec<_> = line.iter().map(|(stroke, name)| (*stroke, name.as_str())).collect();
+            let top = self.extend(LEGEND_LINE_HEIGHT);
+            self.legend(top + LEGEND_BASELINE, &line);
+        }
+    }
+
+    /// Extends the chart downward, and returns the top of the new space.
+    pub(crate) fn extend(&mut self, height: f64) -> f64 {
+        let top = self.height;
+        self.height += height;
+        top
+    }
+
     /// Returns the chart as HTML that fills the available width. `print.css` scales it by its `--height`.
     pub(crate) fn into_figure(self) -> String {
         let Canvas { height, description, shapes } = self;
@@ -202,7 +224,7 @@ impl Canvas {
     }
 }
 
-pub(crate) fn legend_entry_width(name: &str) -> f64 {
+fn legend_entry_width(name: &str) -> f64 {
     LEGEND_SAMPLE_WIDTH + text_width(name) + LEGEND_ENTRY_GAP
 }
 
