@@ -65,7 +65,9 @@ async fn job_fails_at_foreign_nodes_only_if_no_member_is_left() {
             script.announce_behavior = FakeAnnounceBehavior::Reject(Box::new(problem.clone()));
             script.uploads = vec![FakeUploadBehavior::Reject(Box::new(problem.clone())); 100].into();
         });
-        for policy in [PlacementPolicy::Load, PlacementPolicy::RoundRobin, PlacementPolicy::Single] {
+        for policy in
+            [PlacementPolicy::Load, PlacementPolicy::Coordinator, PlacementPolicy::RoundRobin, PlacementPolicy::Single]
+        {
             let settings = ClientSettings { announce_timeout: Duration::ZERO, ..relaxed_settings(&nodes) };
             let result = Cluster::new(settings).unwrap().with_placement(policy).run(job(1)).await;
             let error = result.err().map(|error| error.last.code());

@@ -1,5 +1,6 @@
 //! The job path in virtual time, without Raft. `NETWORKS=1500` runs more seeds, and `NETWORK=7` replays one.
 
+mod coordinator_policy;
 mod faults;
 mod links;
 mod noise;

@@ -129,12 +129,6 @@ impl ClusterClientState {
     }
 }
 
-/// Makes `cluster` and its clones ask a reachable coordinator about every job, to show the protocol. In one trial with
-/// six clients, that cost 27% more latency, so this is not a method of the library's [`Cluster`].
-pub fn always_ask_coordinator(cluster: &Cluster) {
-    cluster.shared.driver.core().always_asks = true;
-}
-
 /// Returns the address in its canonical form. Fails if it is invalid, or uses TLS although no CA is configured.
 fn canonical_address(settings: &ClientSettings, address: &NodeAddress) -> Result<NodeAddress, ClientError> {
     let NodeAddress { url, .. } = address.url.parse()?;

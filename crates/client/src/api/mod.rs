@@ -50,7 +50,7 @@ mod write_guard;
 pub use backup::BackupDownload;
 pub use backup_archive::{BackupArchiveDownload, BackupArchiveSummary};
 pub use client_core::LinkStatus;
-pub use cluster_client::{Cluster, always_ask_coordinator};
+pub use cluster_client::Cluster;
 pub use discovery::follow_members;
 pub use error::{ClientError, NodeRequestError};
 pub use kv::{KvLookupResult, ReadConsistency, VersionedValue};

@@ -14,9 +14,11 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum PlacementPolicy {
-    /// The coordinator assigns each job by load
+    /// By load: the coordinator chooses if asking it costs little time, and otherwise the client
     #[default]
     Load,
+    /// By load: clients always wait for the coordinator's choice while it responds
+    Coordinator,
     /// Clients use the nodes in turn
     RoundRobin,
     /// Clients use one node, and another only if it fails
@@ -28,6 +30,7 @@ impl PlacementPolicy {
     pub const fn as_str(self) -> &'static str {
         match self {
             PlacementPolicy::Load => "load",
+            PlacementPolicy::Coordinator => "coordinator",
             PlacementPolicy::RoundRobin => "round-robin",
             PlacementPolicy::Single => "single",
         }
@@ -36,7 +39,7 @@ impl PlacementPolicy {
     /// Whether the policy steers jobs away from busy nodes. The demo's report needs this to name a run's bottleneck.
     pub const fn avoids_busy_nodes(self) -> bool {
         match self {
-            PlacementPolicy::Load => true,
+            PlacementPolicy::Load | PlacementPolicy::Coordinator => true,
             PlacementPolicy::RoundRobin | PlacementPolicy::Single => false,
         }
     }

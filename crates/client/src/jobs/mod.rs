@@ -14,7 +14,8 @@
 //! 1. The client announces the request (ID, operation, size) to **all** nodes, with its measurements of the links.
 //! 2. Each node responds with its load and its current coordinator. The coordinator's response includes the placement
 //!    (`image_cloud_core::job_placement`). If waiting for the placement would cost too much, or it is late, the client
-//!    picks the node in the same way. The round-robin and single-node policies skip steps 1 and 2.
+//!    picks the node in the same way. The coordinator policy waits in both cases. The round-robin and single-node
+//!    policies skip steps 1 and 2.
 //! 3. The client uploads the image to the chosen node only, with the request ID as `Idempotency-Key` (`upload.rs`).
 //! 4. The node runs admission control before reading the image. If it is overloaded, it returns `Busy` with a retry
 //!    delay (`image_cloud_core::job_admission`). Clients take turns in its queue (`image_cloud_core::job_scheduler`).

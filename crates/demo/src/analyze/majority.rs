@@ -36,8 +36,11 @@ pub(crate) fn explain_client_decisions(report: &LoadTestReport) -> String {
     // Older reports have an empty policy.
     match report.conditions.placement.as_str() {
         _ if decisions.by_clients <= decisions.by_coordinator => String::new(),
-        "load" | "" if explains_half => format!(", because there was no coordinator for {percent}% of the run"),
+        "load" | "" | "coordinator" if explains_half => {
+            format!(", because there was no coordinator for {percent}% of the run")
+        }
         "load" | "" => ", which choose by load themselves when asking would delay a job".to_owned(),
+        "coordinator" => ", because the coordinator did not respond or its choice was unavailable".to_owned(),
         policy => format!(", because {policy} placement does not ask the coordinator"),
     }
 }
@@ -70,6 +73,8 @@ mod tests {
             (50, "load", 4.0, ""),
             (100, "round-robin", 4.0, ", because round-robin placement does not ask the coordinator"),
             (60, "load", 4.0, ", because there was no coordinator for 50% of the run"),
+            (60, "coordinator", 4.0, ", because there was no coordinator for 50% of the run"),
+            (60, "coordinator", 40.0, ", because the coordinator did not respond or its choice was unavailable"),
             (60, "load", 40.0, ", which choose by load themselves when asking would delay a job"),
         ] {
             let mut report = report_without_successor(2);

@@ -24,7 +24,8 @@ Common options:
       --nodes <N,...>       Nodes to start [default: 3]
       --failures <M,...>    scenario, random or none
       --delay <MS,...>      Minimum time per job: one value, or one per node
-      --placement <P,...>   {policies} [default: load]
+      --placement <P,...>   {policies}
+                            [default: load]
       --images <DIR>        Send your own images
       --attach [<URL,...>]  Use a running cluster instead of starting one
       --exit                Exit after the report, even in a terminal

@@ -34,6 +34,7 @@ Examples:
                                    run for 30 s, with two failures of 3 s
   demo --delay 50,50,500 --placement round-robin --duration 10s
                                    slow down node 3, and ignore the nodes' load
+  demo --placement coordinator     let the coordinator place every job
   demo --workers 1,2,8 --delay 200 --duration 10s
                                    give the nodes unequal capacity
   demo --bandwidth 200,200,20 --latency 5 --duration 10s

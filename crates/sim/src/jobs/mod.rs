@@ -57,6 +57,8 @@ pub enum Balancer {
 #[derive(Clone, Copy, Debug)]
 pub struct Workload {
     pub balancer: Balancer,
+    /// The policy of [`Balancer::Ours`].
+    pub placement: PlacementPolicy,
     pub clients: usize,
     /// The clients are spread over this many processes.
     pub processes: usize,
@@ -79,6 +81,7 @@ pub struct Workload {
 impl Workload {
     pub const ONE_CLIENT: Workload = Workload {
         balancer: Balancer::Ours,
+        placement: PlacementPolicy::Load,
         clients: 1,
         processes: 1,
         pause: 0.0,
@@ -371,7 +374,7 @@ impl JobWorld {
         let kind = if preferred.is_some() {
             CallKind::Trial(announced)
         } else {
-            CallKind::Job(announced, PlacementPolicy::Load)
+            CallKind::Job(announced, self.workload.placement)
         };
         self.calls.insert(id, call);
         let spec = CallSpec { kind, rules: self.rules, started_at: self.now, preferred };

@@ -92,8 +92,6 @@ pub struct ClientCore {
     /// When the next announcement to any node is due.
     announce_at: Option<MonotonicTime>,
     round_robin_turn: usize,
-    /// Whether a job waits for a reachable coordinator even if that delays it.
-    pub(crate) always_asks: bool,
     last_id: u64,
     rng: SmallRng,
     effects: Vec<ClientEffect>,
@@ -133,7 +131,6 @@ impl ClientCore {
             tick_at: None,
             announce_at: None,
             round_robin_turn: first_node,
-            always_asks: false,
             // IDs also order the calls, so they start in the lower half of the range and never wrap around.
             last_id: first_id / 2,
             rng: SmallRng::seed_from_u64(settings.seed),

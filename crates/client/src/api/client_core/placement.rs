@@ -1,5 +1,6 @@
 //! Chooses the node for an attempt. Only the coordinator knows where other clients are about to send their jobs, so a
 //! job waits for its placement whenever that costs little. Otherwise the client chooses, and announces its choice.
+//! With [`PlacementPolicy::Coordinator`], the job waits whatever that costs.
 //!
 //! To ask the coordinator, the client announces the job to all nodes. A [`Round`] collects their responses.
 //!
@@ -37,7 +38,7 @@ pub(super) enum Placement {
     /// Announce the job, and start a [`Round`]. An urgent announcement is not held back for batching, because a worker
     /// is about to be free.
     Ask {
-        /// `None` if the client knows too little to choose by itself, and therefore waits for all nodes.
+        /// `None` if the client has no choice of its own to fall back on, and therefore listens to all nodes.
         awaited_coordinator: Option<AwaitedCoordinator>,
         is_urgent: bool,
     },
@@ -54,7 +55,7 @@ impl Call {
     pub fn balanced_job(&self) -> Option<(&AnnouncedJob, JobSize)> {
         let CallKind::Job(job, policy) = &self.kind else { return None };
         match policy {
-            PlacementPolicy::Load => Some((job, self.job_size()?)),
+            PlacementPolicy::Load | PlacementPolicy::Coordinator => Some((job, self.job_size()?)),
             PlacementPolicy::RoundRobin | PlacementPolicy::Single => None,
         }
     }
@@ -72,6 +73,7 @@ impl ClientCore {
         };
         let node = match policy {
             PlacementPolicy::Load => return self.place_by_load(now, call, job, next),
+            PlacementPolicy::Coordinator => return self.place_by_coordinator(now, call, job, next),
             PlacementPolicy::RoundRobin => {
                 let turn = self.round_robin_turn;
                 self.round_robin_turn = turn.wrapping_add(1);
@@ -80,6 +82,37 @@ impl ClientCore {
             PlacementPolicy::Single => candidate_for_turn(candidates, 0),
         };
         Placement::Node(node, JobPlacementSource::Client)
+    }
+
+    /// Waits for the coordinator for as long as it responds. Everything else is as in `place_by_load`.
+    fn place_by_coordinator(
+        &self,
+        now: MonotonicTime,
+        call: &Call,
+        job: &AnnouncedJob,
+        next: &NextAttempt,
+    ) -> Placement {
+        let is_awaited = |node: NodeIndex| self.may_be_coordinator(node) && self.is_responsive(node);
+        match &call.round {
+            None if !next.targets_faster_node && self.nodes.listed().any(|(node, _)| is_awaited(node)) => {
+                Placement::Ask { awaited_coordinator: None, is_urgent: true }
+            }
+            // The wait needs no timer: a late announcement is probed, and a node that falls silent wakes all calls.
+            Some(round) if round.pending.iter().copied().any(is_awaited) => Placement::Pending { recheck_at: None },
+            _ => self.place_by_load(now, call, job, next),
+        }
+    }
+
+    /// Responses name the coordinator by its ID, so until that is found, any node without an ID may be the one.
+    fn may_be_coordinator(&self, node: NodeIndex) -> bool {
+        match self.nodes.coordinator() {
+            Some(coordinator) => node == coordinator,
+            None => self.nodes[node].id.is_none(),
+        }
+    }
+
+    fn is_responsive(&self, node: NodeIndex) -> bool {
+        !self.nodes[node].contact.is_silent() && !self.has_announcement_failed(node)
     }
 
     fn place_by_load(&self, now: MonotonicTime, call: &Call, job: &AnnouncedJob, next: &NextAttempt) -> Placement {
@@ -111,7 +144,7 @@ impl ClientCore {
         let asking_seconds = link.shortest_round_trip.as_secs_f64() + ASKING_OVERHEAD;
         let would_delay_job = ROUND_TRIPS_IN_QUEUE * asking_seconds > worker_wait;
         let is_delay_significant = asking_seconds > ASKING_SHARE_OF_JOB * prediction.alone;
-        if would_delay_job && is_delay_significant && !self.always_asks {
+        if would_delay_job && is_delay_significant {
             return own_choice;
         }
 
@@ -174,7 +207,7 @@ impl ClientCore {
         let mut choices = candidates.to_vec();
         let waits_for_all_nodes = round.awaited_coordinator.is_none();
         if waits_for_all_nodes {
-            // The client knew too little to choose before this round, so it considers only nodes that have responded.
+            // The client had no choice of its own before this round, so it considers only nodes that have responded.
             choices.retain(|node| !round.pending.contains(node));
         }
         if let Some((node, _)) = self.nodes.best(now, size, &choices) {

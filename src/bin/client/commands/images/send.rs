@@ -12,7 +12,8 @@ use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::user::BodyHash;
 use image_cloud_base::time::now;
 use image_cloud_base::units::parse::integer_parser;
-use image_cloud_client::api::{always_ask_coordinator, new_request_id};
+use image_cloud_client::api::new_request_id;
+use image_cloud_client::jobs::PlacementPolicy;
 use image_cloud_client::sharing::output_file::{OutputDestination, OverwritePolicy};
 use image_cloud_client::{Cluster, ImageOwnershipTerms, Job, JobOutput, JobSpec, UserRequestSigner};
 use image_cloud_image::ImageSizeLimits;
@@ -57,8 +58,7 @@ pub async fn run(
     reporter: Reporter,
 ) -> Result<(), CommandError> {
     let SendTestImagesArguments { client, requests, .. } = arguments;
-    let cluster = target.open()?;
-    always_ask_coordinator(&cluster);
+    let cluster = target.open()?.with_placement(PlacementPolicy::Coordinator);
     cluster.wait_for_any_node().await?;
     let signer = sign_in_if_needed(&cluster, &arguments.user).await?;
     let directory = create_output_directory(&arguments)?;
