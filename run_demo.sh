@@ -5,6 +5,7 @@
 # `sh run_demo.sh` ignores the first line, and may be a shell other than Bash.
 [ -n "${BASH_VERSION:-}" ] || exec bash "$0" "$@"
 set -euo pipefail
+unset CDPATH # `cd` would prefer a directory of the same name there
 cd "$(dirname "$0")"
 [ . -ef "${OLDPWD:-}" ] || echo "note: running in $PWD; relative paths start there" >&2
 

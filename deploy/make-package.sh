@@ -4,6 +4,7 @@
 # Usage: deploy/make-package.sh [--target TRIPLE] [DIRECTORY]    (default: this machine's architecture, the current directory)
 # Environment: PROFILE=dev for a debug build.
 set -euo pipefail
+unset CDPATH # `cd` would prefer a directory of the same name there
 repository=$(cd "$(dirname "$0")/.." && pwd)
 
 triple=$(uname -m)-unknown-linux-gnu

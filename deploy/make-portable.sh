@@ -3,6 +3,7 @@
 # Usage: deploy/make-portable.sh [--target TRIPLE] [DIRECTORY]    (default: target/portable, or target/TRIPLE/portable with --target)
 # Environment: PROFILE=dev for a debug build.
 set -euo pipefail
+unset CDPATH # `cd` would prefer a directory of the same name there
 repository=$(cd "$(dirname "$0")/.." && pwd)
 target=$(realpath -m "${CARGO_TARGET_DIR:-$repository/target}")
 profile=${PROFILE:-optimized}

@@ -48,3 +48,36 @@ fn each_argument_reaches_the_built_program_or_is_rejected() {
         }
     }
 }
+
+#[test]
+fn scripts_work_in_their_own_directory_despite_cdpath() {
+    let home = tempfile::tempdir().unwrap();
+    let checkout = create_dir(home.path(), "project");
+    let elsewhere = create_dir(home.path(), "elsewhere");
+    create_dir(&elsewhere, "project");
+    for program in ["demo", "cloud-node"] {
+        write_script(&home.path().join(program), "pwd -P");
+    }
+    for script in ["run_demo.sh", "run_nodes.sh"] {
+        fs::copy(Path::new(env!("CARGO_MANIFEST_DIR")).join(script), checkout.join(script)).unwrap();
+        let command = Program::at("bash", &home).arg(Path::new("project").join(script));
+        let stdout = command.env("CDPATH", &elsewhere).env("PROGRAMS", home.path()).run().stdout;
+        assert_eq!(Path::new(stdout.trim_end()), checkout.canonicalize().unwrap(), "{script}");
+    }
+}
+
+#[test]
+fn every_script_unsets_cdpath_before_it_changes_directory() {
+    for directory in [".", ".ci", "deploy"] {
+        for entry in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(directory)).unwrap() {
+            let path = entry.unwrap().path();
+            let text = fs::read_to_string(&path).unwrap_or_default();
+            if !text.starts_with("#!") {
+                continue;
+            }
+            let before_unset = text.split("\nunset CDPATH").next().unwrap();
+            let mut words = before_unset.split([' ', '\n', '(']);
+            assert!(!words.any(|word| word == "cd"), "{}", path.display());
+        }
+    }
+}
