@@ -17,6 +17,7 @@ use super::client_core::Hedging;
 use super::cluster_client::Cluster;
 use super::error::{ClientError, NodeRequestError};
 use super::leader::CallKind;
+use super::settings::node_url;
 
 /// The download fails if the node sends no data for this long.
 const READ_TIMEOUT: Duration = Duration::from_secs(25);
@@ -124,5 +125,5 @@ impl BackupDownload {
 
 /// Attributes an error to the node that sent `response`.
 pub(super) fn exchange_error(response: &Response, source: NodeRequestError) -> ClientError {
-    ClientError::Exchange { address: response.url().origin().ascii_serialization(), source }
+    ClientError::Exchange { address: node_url(response.url()), source }
 }

@@ -24,6 +24,7 @@ use super::driver::Registration;
 use super::error::{ClientError, NodeRequestError};
 use super::http;
 use super::request_signer::{UserRequestSigner, new_request_id};
+use super::settings::node_url;
 
 /// The maximum time without data from a live node during a download.
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
@@ -143,7 +144,7 @@ impl Cluster {
     /// Returns the next chunk of a download, or `None` at its end. Fails as soon as the node is silent, so that the
     /// caller can resume at another one.
     pub(crate) async fn read_blob_chunk(&self, response: &mut Response) -> Result<Option<Bytes>, NodeRequestError> {
-        let url = response.url().origin().ascii_serialization();
+        let url = node_url(response.url());
         let driver = &self.shared.driver;
 
         // The first read registers the download with the driver, which tracks its progress. The registration is stored

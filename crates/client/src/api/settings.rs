@@ -44,16 +44,23 @@ impl FromStr for NodeAddress {
             return Err(invalid(format!("the scheme must be http or https, not {}", url.scheme())));
         }
         let ends_after_port = url.path() == "/" && url.query().is_none() && url.fragment().is_none();
-        let has_username = !url.username().is_empty();
-        if has_username || !ends_after_port {
+        let has_credentials = !url.username().is_empty() || url.password().is_some();
+        if has_credentials || !ends_after_port {
             return Err(invalid("expected only a host and port".into()));
         }
         // `http` was only assumed above in order to parse the host. A remote host defaults to `https`.
         if !has_scheme && !is_loopback(&url) {
             url = Url::parse(&full_url.replacen("http", "https", 1)).map_err(|error| invalid(error.to_string()))?;
         }
-        Ok(NodeAddress { node: None, url: url.as_str().trim_end_matches('/').to_owned() })
+        Ok(NodeAddress { node: None, url: node_url(&url) })
     }
+}
+
+/// Returns the [`NodeAddress::url`] of the node that serves `url`. Unlike `Url`, it spells out ports 80 and 443.
+pub(super) fn node_url(url: &Url) -> String {
+    let host = url.host_str().unwrap_or_default();
+    let port = url.port_or_known_default().unwrap_or(DEFAULT_PORT);
+    format!("{}://{host}:{port}", url.scheme())
 }
 
 impl NodeAddress {
@@ -271,6 +278,19 @@ mod tests {
         assert_eq!("http://10.0.0.1:8001".parse::<NodeAddress>().unwrap().url, "http://10.0.0.1:8001");
     }
 
+    /// Other code compares the URL with configured ones, and connects to the part after the scheme.
+    #[test]
+    fn address_keeps_every_port() {
+        for scheme in ["http", "https"] {
+            for host in ["127.0.0.1", "[::1]", "cloud.example"] {
+                for port in [1, 80, 443, 8001, 65_535] {
+                    let url = format!("{scheme}://{host}:{port}");
+                    assert_eq!(url.parse::<NodeAddress>().unwrap().url, url);
+                }
+            }
+        }
+    }
+
     #[test]
     fn missing_address_parts_use_defaults() {
         for (text, url) in [
@@ -285,6 +305,8 @@ mod tests {
             ("10.0.0.1", "https://10.0.0.1:8001"),
             ("fd00::1", "https://[fd00::1]:8001"),
             ("cloud.example", "https://cloud.example:8001"),
+            ("cloud.example:80", "https://cloud.example:80"),
+            ("https://cloud.example", "https://cloud.example:443"),
         ] {
             assert_eq!(text.parse::<NodeAddress>().unwrap().url, url, "{text}");
         }

@@ -5,14 +5,18 @@ use std::path::Path;
 use image_cloud_base::config::secrets::{
     self, AdminToken, CA_CERT_FILE, SecretsError, cluster_name_from_ca, read_certificates,
 };
-use image_cloud_client::ClientCredentials;
+use image_cloud_client::{ClientCredentials, NodeAddress};
 
 use crate::load::verification_workers::ResponseVerifyMode;
 use crate::run::options::{CliUsageError, ClusterTarget, DemoArguments, DemoRunOptions};
 use crate::run::spec::RunSpec;
 
 pub(super) fn target(arguments: &DemoArguments) -> Result<ClusterTarget, CliUsageError> {
-    let addresses = arguments.attach.iter().map(|text| parse_address(text)).collect::<Result<_, _>>()?;
+    let mut addresses = Vec::new();
+    for text in &arguments.attach {
+        let address: NodeAddress = text.parse().map_err(|_| CliUsageError::Address(text.clone()))?;
+        addresses.push(address.url);
+    }
     Ok(ClusterTarget::Attached { addresses })
 }
 
@@ -72,18 +76,6 @@ fn secret_error(flag: &'static str, error: &SecretsError) -> CliUsageError {
     CliUsageError::Secret { flag, why: error.to_string() }
 }
 
-/// Validates an address of `--attach`, and returns it as a URL. The default scheme is `http`.
-fn parse_address(text: &str) -> Result<String, CliUsageError> {
-    let invalid = || CliUsageError::Address(text.to_owned());
-    let trimmed = text.trim().trim_end_matches('/');
-    let with_scheme = if trimmed.contains("://") { trimmed.to_owned() } else { format!("http://{trimmed}") };
-    let authority = with_scheme.strip_prefix("https://").or(with_scheme.strip_prefix("http://")).ok_or_else(invalid)?;
-    let (host, port) = authority.rsplit_once(':').ok_or_else(invalid)?;
-    let is_valid_host = !host.is_empty() && !host.contains(['/', '@']);
-    let is_valid_port = port.parse::<u16>().is_ok_and(|port| port > 0);
-    if is_valid_host && is_valid_port { Ok(with_scheme) } else { Err(invalid()) }
-}
-
 /// Returns whether the default cluster key exists and may belong to the attached cluster, whose CA file is `ca`.
 fn has_default_key_for(ca: Option<&Path>) -> bool {
     let key = Path::new(DemoRunOptions::DEFAULT_KEY);
@@ -127,6 +119,13 @@ mod tests {
         assert!(!are_different_clusters(&first, &first));
         assert!(!are_different_clusters(&first, &missing));
         assert!(!are_different_clusters(&missing, &second));
+    }
+
+    #[test]
+    fn default_ports_are_accepted() {
+        let attached = target(&parse_arguments(&["--attach=http://127.0.0.1:80,https://h:443,https://i"])).unwrap();
+        let addresses = ["http://127.0.0.1:80", "https://h:443", "https://i:443"].map(String::from).to_vec();
+        assert_eq!(attached, ClusterTarget::Attached { addresses });
     }
 
     #[test]
