@@ -2,6 +2,7 @@
 //!
 //! Also contains helpers shared by the CLIs: `--version` and tilde expansion.
 
+mod base_url;
 mod bounded_file;
 mod bucket_url;
 mod build_id;
@@ -22,6 +23,7 @@ mod tilde;
 mod toml_errors;
 mod validate;
 
+pub use base_url::parse_base_url;
 pub use bounded_file::read_bounded;
 pub use bucket_url::BucketUrl;
 pub use build_id::with_build_id;

@@ -319,7 +319,8 @@ fn errors_pair_each_setting_with_its_own_value() {
         ),
         ("http.connections = 3", "is 3, which is out of range; hint: use a number from 16 to 100000"),
         ("jobs.simulated_load = -1", "jobs.simulated_load must be"),
-        ("links.address = 'photos.example.org'", "links.address \"photos.example.org\" is not"),
+        ("links.address = 'photos.example.org'", "links.address is not a valid base URL"),
+        ("links.address = 'https://photos.example.org:99999'", "invalid port number"),
         ("failures.random = maybe", "write failures.random = true or failures.random = false"),
         ("nodes = []", "no nodes are defined"),
     ] {

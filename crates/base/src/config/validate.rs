@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::ops::RangeInclusive;
 
+use super::base_url::parse_base_url;
 use super::file::{ClusterConfig, ConfigError, ConfiguredNode};
 use super::sections::{ElectionConfig, ElectionStrategyName, FailureConfig};
 use crate::id::NodeId;
@@ -98,10 +99,9 @@ fn check_paths(config: &ClusterConfig) -> Result<(), ConfigError> {
 /// Checks that the base URL for share links is an HTTP or HTTPS URL.
 fn check_link_address(address: Option<&str>) -> Result<(), ConfigError> {
     let Some(address) = address else { return Ok(()) };
-    let host = address.strip_prefix("https://").or(address.strip_prefix("http://")).unwrap_or_default();
-    if host.is_empty() || host.contains(['#', '?', ' ']) {
+    if let Err(reason) = parse_base_url(address) {
         return invalid(format!(
-            "links.address \"{address}\" is not a valid base URL; hint: use a URL such as https://photos.example.org"
+            "links.address is not a valid base URL: {reason}; hint: use a URL such as https://photos.example.org"
         ));
     }
     Ok(())

@@ -8,7 +8,6 @@ mod tests;
 
 use std::error::Error;
 use std::io::{self, ErrorKind};
-use std::net::{Ipv4Addr, Ipv6Addr};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
-use image_cloud_base::config::BucketUrl;
+use image_cloud_base::config::{BucketUrl, parse_base_url};
 use image_cloud_base::protocol::user::UnixMillis;
 use object_store::aws::AmazonS3Builder;
 use object_store::path::Path;
@@ -173,7 +172,7 @@ fn configure(read_env: impl Fn(&str) -> Option<String>, timeouts: Timeouts) -> R
     let first_set = |names: &[&str]| first_set_variable(&read_env, names);
 
     let region = first_set(&["AWS_REGION", "AWS_DEFAULT_REGION"])?.unwrap_or_else(|| "us-east-1".to_owned());
-    if !has_only_alphanumerics_and(&region, b"-_") {
+    if !region.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte)) {
         return Err("the region is invalid; hint: set AWS_REGION to a name such as us-east-1".to_owned());
     }
     // `object_store` stops retrying this long after the first attempt started. The value exceeds `transfer`, so that an
@@ -194,17 +193,17 @@ fn configure(read_env: impl Fn(&str) -> Option<String>, timeouts: Timeouts) -> R
     if let Some(endpoint) = first_set(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"])? {
         let allows_http =
             first_set(&["AWS_ALLOW_HTTP"])?.is_some_and(|value| matches!(value.to_lowercase().as_str(), "true" | "1"));
-        match scheme_if_valid(&endpoint) {
-            Some("https") => {}
-            Some("http") if allows_http => {
-                options = options.with_allow_http(true).with_no_system_certificates(true);
-            }
-            Some("http") => {
+        // `object_store` panics on a URL that it cannot parse.
+        let endpoint = parse_base_url(&endpoint).map_err(|reason| {
+            format!("the endpoint is invalid: {reason}; hint: set AWS_ENDPOINT_URL to https://HOST:PORT")
+        })?;
+        if endpoint.scheme() == "http" {
+            if !allows_http {
                 return Err("the endpoint does not use TLS; hint: use https://, or set AWS_ALLOW_HTTP=true".to_owned());
             }
-            _ => return Err("the endpoint is invalid; hint: set AWS_ENDPOINT_URL to https://HOST:PORT".to_owned()),
+            options = options.with_allow_http(true).with_no_system_certificates(true);
         }
-        builder = builder.with_endpoint(endpoint);
+        builder = builder.with_endpoint(endpoint.as_str().trim_end_matches('/'));
     }
     Ok(builder.with_client_options(options))
 }
@@ -227,38 +226,6 @@ fn first_set_variable(read_env: &dyn Fn(&str) -> Option<String>, names: &[&str])
 fn credential(read_env: &dyn Fn(&str) -> Option<String>, name: &str) -> Result<String, String> {
     let hint = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY to the credentials for the bucket";
     first_set_variable(read_env, &[name])?.ok_or_else(|| format!("{name} is not set; hint: {hint}"))
-}
-
-/// Returns the scheme of `SCHEME://ADDRESS`, or `None` if the endpoint is malformed.
-fn scheme_if_valid(endpoint: &str) -> Option<&str> {
-    let (scheme, address) = endpoint.split_once("://")?;
-    is_valid_address(address).then_some(scheme)
-}
-
-/// Whether `text` consists only of ASCII letters, digits and the given punctuation.
-fn has_only_alphanumerics_and(text: &str, punctuation: &[u8]) -> bool {
-    text.bytes().all(|byte| byte.is_ascii_alphanumeric() || punctuation.contains(&byte))
-}
-
-/// Checks `HOST[:PORT][/PATH]`, because `object_store` panics on a URL that it cannot parse.
-fn is_valid_address(address: &str) -> bool {
-    let (authority, path) = address.split_once('/').unwrap_or((address, ""));
-    let (host, port) = match authority.rsplit_once(':') {
-        // In a bare IPv6 address such as `[::1]`, the last colon does not start a port.
-        Some((host, port)) if !authority.ends_with(']') => (host, Some(port)),
-        _ => (authority, None),
-    };
-    let is_valid_port = port.is_none_or(|port| port.parse::<u16>().is_ok());
-    is_valid_host(host) && is_valid_port && has_only_alphanumerics_and(path, b"-_./")
-}
-
-fn is_valid_host(host: &str) -> bool {
-    if let Some(ip) = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
-        return ip.parse::<Ipv6Addr>().is_ok();
-    }
-    // An empty host counts as numeric, and is rejected as an invalid IPv4 address.
-    let is_numeric = host.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
-    if is_numeric { host.parse::<Ipv4Addr>().is_ok() } else { has_only_alphanumerics_and(host, b"-_.") }
 }
 
 /// Returns the message of the innermost error. The outer errors contain the endpoint, which must not be shown.

@@ -104,14 +104,5 @@ fn credentials_and_tls_are_required() {
     assert!(error(&[id, (secret.0, "")]).unwrap().starts_with("AWS_SECRET_ACCESS_KEY is not set"));
     assert!(error(&[id, secret, endpoint]).unwrap().contains("AWS_ALLOW_HTTP"));
     assert_eq!(error(&[id, secret, endpoint, ("AWS_ALLOW_HTTP", "true")]), None);
-}
-
-#[test]
-fn mistyped_addresses_are_rejected() {
-    for address in ["s3.example.org", "127.0.0.1:8333/", "[::1]", "[::1]:80/s3"] {
-        assert!(is_valid_address(address), "{address}");
-    }
-    for address in ["", ":80", "127.0.0.1:99999", "127.0.0.256", "[::1", "<host>", "key:secret@host", "host/?a"] {
-        assert!(!is_valid_address(address), "{address}");
-    }
+    assert!(error(&[id, secret, (endpoint.0, "https://${HOST}")]).unwrap().starts_with("the endpoint is invalid"));
 }
