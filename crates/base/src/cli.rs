@@ -15,7 +15,7 @@ use clap_complete::aot::Shell;
 pub use shell_syntax::ShellSyntax;
 
 use crate::exit_code;
-use crate::logging::invalid_filters_in_env;
+use crate::logging::read_rust_log;
 use crate::output::{deferred_error, flush_queues, print_parser_message, print_result, write_diagnostic};
 use crate::platform::console;
 use crate::platform::process::threads;
@@ -29,8 +29,8 @@ const HINT_SEPARATOR: &str = "; hint: ";
 pub fn run_main(main: fn() -> ExitCode) -> ExitCode {
     exit_at_thread_limit(print_error);
     console::detect_terminals();
-    for filter in invalid_filters_in_env() {
-        print_warning(format_args!("ignoring {filter:?} in RUST_LOG; hint: use LEVEL or MODULE=LEVEL, e.g. debug"));
+    if let Err(error) = read_rust_log() {
+        print_warning(format_args!("ignoring RUST_LOG: {error}; hint: use LEVEL or MODULE=LEVEL, e.g. debug"));
     }
     let exit_code = console::run_main(main);
     let Some(error) = deferred_error() else { return exit_code };

@@ -16,31 +16,25 @@ const OWN_TARGETS: [&str; 4] = ["image_cloud", "client", "cloud_node", "demo"];
 /// node's `raft` module logs `openraft` faults itself.
 const SILENCED_TARGETS: [&str; 3] = ["openraft", "actix_http", "tracing::span"];
 
-/// Returns the `env_logger` filters for `RUST_LOG`, or for `default` if the variable is unset or empty.
+/// Returns the `env_logger` filters for `RUST_LOG`, or for `default` if the variable is unset, empty or invalid.
 pub fn filters_from_env(default: &str) -> String {
-    let variable = std::env::var("RUST_LOG").unwrap_or_default();
-    let (filters, _) = split_off_invalid(&variable);
-    quiet_libraries(if filters.is_empty() { default } else { &filters })
-}
-
-/// Returns the parts of `RUST_LOG` that [`filters_from_env`] omits.
-pub(crate) fn invalid_filters_in_env() -> Vec<String> {
-    let variable = std::env::var("RUST_LOG").unwrap_or_default();
-    let (_, invalid) = split_off_invalid(&variable);
-    invalid.into_iter().map(str::to_owned).collect()
-}
-
-/// Returns the valid filters and the invalid parts. `env_logger` must not see the latter, because its warning about
-/// them panics if stderr cannot be written.
-fn split_off_invalid(filters: &str) -> (String, Vec<&str>) {
-    // The syntax allows only one pattern. A second slash makes the entire text invalid.
-    if filters.matches('/').count() > 1 {
-        return (String::new(), vec![filters]);
+    match read_rust_log() {
+        Ok(Some(filters)) => quiet_libraries(&filters),
+        Ok(None) | Err(_) => quiet_libraries(default),
     }
-    let (directives, pattern) = split_off_pattern(filters);
-    let (valid, invalid): (Vec<&str>, Vec<&str>) =
-        directives.split(',').partition(|directive| is_valid_directive(directive));
-    (valid.join(",") + pattern, invalid)
+}
+
+/// Returns the value of `RUST_LOG`, or `None` if it is unset or empty.
+///
+/// # Errors
+/// Fails if the value is invalid. `env_logger` must not see it, because its warning panics if stderr cannot be written.
+pub fn read_rust_log() -> Result<Option<String>, env_filter::ParseError> {
+    let filters = std::env::var("RUST_LOG").unwrap_or_default();
+    if filters.is_empty() {
+        return Ok(None);
+    }
+    env_filter::Builder::new().try_parse(&filters)?;
+    Ok(Some(filters))
 }
 
 /// Rewrites `env_logger` filters so that a bare level does not make libraries verbose.
@@ -77,12 +71,6 @@ fn split_off_pattern(filters: &str) -> (&str, &str) {
     filters.split_at(pattern_start)
 }
 
-fn is_valid_directive(directive: &str) -> bool {
-    let Some((_, level)) = directive.split_once('=') else { return true };
-    let level = level.trim();
-    level.is_empty() || level.parse::<LevelFilter>().is_ok()
-}
-
 /// Whether the directive names `target` or a prefix of it.
 fn applies_to(directive: &str, target: &str) -> bool {
     let prefix = directive.split('=').next().unwrap_or(directive);
@@ -98,16 +86,6 @@ mod tests {
         assert!(quiet_libraries("debug").starts_with("WARN,image_cloud=DEBUG,client=DEBUG,"));
         assert!(quiet_libraries("error").starts_with("ERROR,image_cloud=ERROR,"));
         assert!(quiet_libraries("trace").contains(",openraft=OFF,"));
-    }
-
-    #[test]
-    fn invalid_filters_are_split_off() {
-        assert_eq!(
-            split_off_invalid("info,a=loud,b=,c=warn=1/x=y"),
-            ("info,b=/x=y".to_owned(), vec!["a=loud", "c=warn=1"])
-        );
-        assert_eq!(split_off_invalid("info/a/b"), (String::new(), vec!["info/a/b"]));
-        assert_eq!(split_off_invalid(""), (String::new(), vec![]));
     }
 
     #[test]

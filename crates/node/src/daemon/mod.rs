@@ -36,7 +36,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use env_logger::{Target, WriteStyle};
 use image_cloud_base::cli::{format_error, format_warning};
-use image_cloud_base::logging::{filters_from_env, quiet_libraries};
+use image_cloud_base::logging::{filters_from_env, quiet_libraries, read_rust_log};
 use image_cloud_base::output::QueuedStderr;
 use image_cloud_base::terminal::{StandardStream, accepts_color};
 use log::{Level, LevelFilter};
@@ -139,7 +139,7 @@ pub fn set_log_level(level: Option<LevelFilter>) {
     }
 }
 
-/// Whether `RUST_LOG` is set. An empty value counts as unset.
+/// Whether `RUST_LOG` is set. An empty or invalid value counts as unset.
 pub fn is_rust_log_set() -> bool {
-    std::env::var_os("RUST_LOG").is_some_and(|filters| !filters.is_empty())
+    matches!(read_rust_log(), Ok(Some(_)))
 }
