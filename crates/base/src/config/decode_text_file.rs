@@ -1,6 +1,6 @@
-//! Decodes user-edited text files, tolerating the encodings and line endings of common editors.
+//! Decodes user-edited text files, which Windows tools may save as UTF-16.
 
-use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE};
+use encoding_rs::UTF_8;
 use thiserror::Error;
 
 /// The file is neither UTF-8 nor UTF-16 with a byte-order mark.
@@ -10,40 +10,24 @@ pub struct TextEncodingError {
     line: usize,
 }
 
-/// Decodes UTF-8, or UTF-16 with a byte-order mark as written by Windows tools. Strips the byte-order mark and trailing
-/// newlines.
+/// Like [`decode_untrimmed`], but also strips trailing newlines.
+pub fn decode(bytes: &[u8]) -> Result<String, TextEncodingError> {
+    let text = decode_untrimmed(bytes)?;
+    Ok(text.trim_end_matches(['\r', '\n']).to_owned())
+}
+
+/// Decodes UTF-8, or UTF-16 with a byte-order mark. Strips the byte-order mark.
 ///
 /// # Errors
 /// Fails for any other encoding.
-pub fn decode(bytes: &[u8]) -> Result<String, TextEncodingError> {
+pub fn decode_untrimmed(bytes: &[u8]) -> Result<String, TextEncodingError> {
     // `decode` switches to UTF-16 if it finds that byte-order mark.
     let (text, _, has_errors) = UTF_8.decode(bytes);
     if has_errors {
         let valid_prefix = text.split(char::REPLACEMENT_CHARACTER).next().unwrap_or_default();
         return Err(TextEncodingError { line: valid_prefix.matches('\n').count() + 1 });
     }
-    // Classic Mac OS uses a bare carriage return as the line ending.
-    let text = if text.contains('\n') { text } else { text.replace('\r', "\n").into() };
-    Ok(text.trim_end_matches(['\r', '\n']).to_owned())
-}
-
-/// Applies `change` to the text of a file, and keeps its encoding, byte-order mark and line endings. Positions in that
-/// text are the same as in the result of [`decode`].
-pub(super) fn edit(bytes: &[u8], change: impl FnOnce(&mut String)) -> Vec<u8> {
-    let (text, encoding, _) = UTF_8.decode(bytes);
-    let mut text = text.into_owned();
-    change(&mut text);
-    if Encoding::for_bom(bytes).is_some() {
-        text.insert(0, '\u{feff}');
-    }
-    // `encoding_rs` cannot encode UTF-16.
-    if encoding == UTF_16LE {
-        text.encode_utf16().flat_map(u16::to_le_bytes).collect()
-    } else if encoding == UTF_16BE {
-        text.encode_utf16().flat_map(u16::to_be_bytes).collect()
-    } else {
-        text.into_bytes()
-    }
+    Ok(text.into_owned())
 }
 
 #[cfg(test)]
@@ -51,15 +35,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bom_and_line_endings_are_normalized() {
+    fn bom_and_trailing_newlines_are_stripped() {
         let text = "Crème\nbrûlée";
         let utf16 =
             |to_bytes: fn(u16) -> [u8; 2]| format!("\u{feff}{text}\r\n").encode_utf16().flat_map(to_bytes).collect();
-        let files: [Vec<u8>; 6] = [
+        let files: [Vec<u8>; 5] = [
             text.into(),
             format!("{text}\r\n").into(),
             format!("\u{feff}{text}\n").into(),
-            format!("{text}\n").replace('\n', "\r").into(),
             utf16(u16::to_le_bytes),
             utf16(u16::to_be_bytes),
         ];

@@ -34,8 +34,8 @@ pub fn config_path(explicit_path: Option<&Path>) -> &Path {
     resolve_config_path(explicit_path).unwrap_or(Path::new(DEFAULT_CONFIG))
 }
 
-/// Returns the contents of a configuration file with its loopback addresses moved to `ports`. All other bytes stay the
-/// same. A file that is missing, or lists no nodes, gets the default nodes.
+/// Returns the contents of a configuration file with its loopback addresses moved to `ports`. All other text stays the
+/// same, and is encoded as UTF-8. A file that is missing, or lists no nodes, gets the default nodes.
 ///
 /// # Errors
 /// Fails if the file is unreadable or invalid.
@@ -45,12 +45,13 @@ pub fn contents_with_ports(path: &Path, ports: &HttpPorts) -> Result<Vec<u8>, Co
 }
 
 fn replace_ports(original: &[u8], ports: &HttpPorts) -> Result<Vec<u8>, String> {
-    let normalized = decode_text_file::decode(original).map_err(|error| error.to_string())?;
-    let located: LocatedNodes = toml::from_str(&normalized).map_err(|error| error.to_string())?;
-    Ok(decode_text_file::edit(original, |text| match &located.nodes {
-        Some(nodes) => replace_addresses(text, nodes, ports),
-        None => append_default_nodes(text, ports),
-    }))
+    let mut text = decode_text_file::decode_untrimmed(original).map_err(|error| error.to_string())?;
+    let located: LocatedNodes = toml::from_str(&text).map_err(|error| error.to_string())?;
+    match &located.nodes {
+        Some(nodes) => replace_addresses(&mut text, nodes, ports),
+        None => append_default_nodes(&mut text, ports),
+    }
+    Ok(text.into_bytes())
 }
 
 fn replace_addresses(text: &mut String, nodes: &[LocatedNode], ports: &HttpPorts) {
@@ -71,14 +72,13 @@ fn replace_addresses(text: &mut String, nodes: &[LocatedNode], ports: &HttpPorts
 }
 
 fn append_default_nodes(text: &mut String, ports: &HttpPorts) {
-    let newline = ["\r\n", "\r"].into_iter().find(|ending| text.contains(ending)).unwrap_or("\n");
     for ConfiguredNode { id, http, .. } in ClusterConfig::default().nodes {
         let port = ports.get(&id).copied().unwrap_or(http.port());
         let table = format!("[[nodes]]\nid = {id}\nhttp = \"{}\"\n", http.with_port(port));
         if !text.is_empty() {
-            text.push_str(newline);
+            text.push('\n');
         }
-        text.push_str(&table.replace('\n', newline));
+        text.push_str(&table);
     }
 }
 
@@ -141,17 +141,12 @@ pub fn ports_of(node: &ConfiguredNode) -> BTreeSet<u16> {
 mod tests {
     use super::*;
 
-    /// Returns `text` in every supported encoding, with every line ending.
-    fn saved_forms(text: &str) -> Vec<Vec<u8>> {
-        let mut forms = Vec::new();
-        for newline in ["\n", "\r\n", "\r"] {
-            let text = text.replace('\n', newline);
-            let marked = format!("\u{feff}{text}");
-            forms.push(marked.encode_utf16().flat_map(u16::to_le_bytes).collect());
-            forms.push(marked.encode_utf16().flat_map(u16::to_be_bytes).collect());
-            forms.extend([text.into_bytes(), marked.into_bytes()]);
-        }
-        forms
+    /// Returns `text` in every supported encoding.
+    fn saved_forms(text: &str) -> [Vec<u8>; 4] {
+        let marked = format!("\u{feff}{text}");
+        let little_endian = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let big_endian = marked.encode_utf16().flat_map(u16::to_be_bytes).collect();
+        [text.into(), marked.into_bytes(), little_endian, big_endian]
     }
 
     fn new_ports() -> HttpPorts {
@@ -165,22 +160,26 @@ mod tests {
             "[[nodes]]\npeer = \"[::1]:PEER2\"\nhttp=\"[::1]:HTTP2\"\nid = 2\n[http]\ntls = 'auto'",
             "nodes = [{ id = 3, http = \"127.0.0.1:HTTP3\" },\n  { id = 1, http = '10.0.0.1:8001' }]\n",
         ] {
-            let before = saved_forms(&template.replace("HTTP", "800").replace("PEER", "70"));
-            let after = saved_forms(&template.replace("HTTP", "1400").replace("PEER", "1500"));
-            for (before, after) in before.iter().zip(after) {
-                assert_eq!(replace_ports(before, &new_ports()), Ok(after), "{template}");
+            for newline in ["\n", "\r\n"] {
+                let template = template.replace('\n', newline);
+                let after = template.replace("HTTP", "1400").replace("PEER", "1500");
+                for before in saved_forms(&template.replace("HTTP", "800").replace("PEER", "70")) {
+                    assert_eq!(replace_ports(&before, &new_ports()), Ok(after.clone().into_bytes()), "{template}");
+                }
             }
         }
     }
 
     #[test]
     fn file_without_nodes_gets_the_default_nodes() {
-        for before in ["", "# comment", "[jobs]\nworkers = 2\n"].into_iter().flat_map(saved_forms) {
-            let after = replace_ports(&before, &new_ports()).unwrap();
-            assert!(after.starts_with(&before));
-            let config: ClusterConfig = toml::from_str(&decode_text_file::decode(&after).unwrap()).unwrap();
-            let ports: HttpPorts = config.nodes.iter().map(|node| (node.id, node.http.port())).collect();
-            assert_eq!(ports, new_ports());
+        for text in ["", "# comment", "[jobs]\nworkers = 2\n", "[jobs]\r\nworkers = 2\r\n"] {
+            for before in saved_forms(text) {
+                let after = String::from_utf8(replace_ports(&before, &new_ports()).unwrap()).unwrap();
+                assert!(after.starts_with(text));
+                let config: ClusterConfig = toml::from_str(&after).unwrap();
+                let ports: HttpPorts = config.nodes.iter().map(|node| (node.id, node.http.port())).collect();
+                assert_eq!(ports, new_ports());
+            }
         }
     }
 

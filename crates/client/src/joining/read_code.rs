@@ -4,7 +4,6 @@ use std::io::{self, Read, stdin};
 use std::path::Path;
 use std::time::Duration;
 
-use image_cloud_base::config::decode_text;
 use image_cloud_base::config::secrets::read_secret;
 use image_cloud_base::platform::console::TerminalLineReader;
 use image_cloud_base::protocol::join::{ParseCodeError, PastedCode};
@@ -63,8 +62,8 @@ fn contains_code(text: &str) -> bool {
 fn read_piped() -> io::Result<String> {
     let mut input = Vec::new();
     stdin().lock().take(MAX_INPUT_BYTES).read_to_end(&mut input)?;
-    // The code is ASCII, so the text around it may have any encoding.
-    Ok(decode_text(&input).unwrap_or_else(|_| String::from_utf8_lossy(&input).into_owned()))
+    // The search for the code skips all but ASCII letters and digits, so it also works for Latin-1 and UTF-16.
+    Ok(String::from_utf8_lossy(&input).into_owned())
 }
 
 /// The pasted text may be an entire email with the code wrapped across lines, so this reads until the code is complete.
