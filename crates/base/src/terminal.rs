@@ -1,5 +1,7 @@
 //! What a terminal can show, and escaping of text that a terminal would interpret.
 
+use std::fmt::Display;
+
 pub use crate::platform::console::{StandardStream, detect_terminals, terminal_width};
 
 /// Whether `stream` is a terminal that understands escape codes, unlike an editor's shell or build window.
@@ -16,27 +18,30 @@ pub fn escape_for(stream: StandardStream, text: &str) -> String {
     if stream.is_terminal() { escape(text) } else { text.to_owned() }
 }
 
-/// Replaces control characters with visible ones. Each replacement is one column wide, so a table that is already laid
-/// out stays aligned.
+/// Makes all control characters visible, even line feeds. Use it for a name that is part of a longer output.
+pub fn one_line(text: impl Display) -> String {
+    text.to_string().chars().map(to_visible).collect()
+}
+
+/// Like [`one_line`], but keeps tabs and line endings.
 fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for (offset, character) in text.char_indices() {
-        let visible = match character {
-            '\n' | '\t' => character,
-            '\r' if text[offset..].starts_with("\r\n") => character,
-            '\0'..' ' => control_picture(character),
-            _ if character.is_control() => char::REPLACEMENT_CHARACTER,
-            _ => character,
-        };
-        escaped.push(visible);
+        let is_layout = matches!(character, '\n' | '\t') || text[offset..].starts_with("\r\n");
+        escaped.push(if is_layout { character } else { to_visible(character) });
     }
     escaped
 }
 
-/// Returns the symbol for an ASCII control character, e.g. `␛`. Unicode lists these symbols in ASCII order from `␀`.
-fn control_picture(control: char) -> char {
-    let code_point = u32::from('␀') + u32::from(control);
-    char::from_u32(code_point).unwrap_or(char::REPLACEMENT_CHARACTER)
+/// Replaces a control character with a symbol, e.g. `␛`. Each symbol is one column wide, so a table that is already
+/// laid out stays aligned.
+fn to_visible(character: char) -> char {
+    match character {
+        // Unicode lists these symbols in ASCII order from `␀`.
+        '\0'..' ' => char::from_u32(u32::from('␀') + u32::from(character)).unwrap_or(char::REPLACEMENT_CHARACTER),
+        _ if character.is_control() => char::REPLACEMENT_CHARACTER,
+        _ => character,
+    }
 }
 
 #[cfg(test)]
@@ -47,6 +52,7 @@ mod tests {
     fn control_characters_are_escaped_only_for_terminals() {
         let text = "é\u{1b}]0;title\u{7}\u{9b}2J\u{7f}\ra\tb\r\nc\n";
         assert_eq!(escape(text), "é␛]0;title␇\u{fffd}2J\u{fffd}␍a\tb\r\nc\n");
+        assert_eq!(one_line(text), "é␛]0;title␇\u{fffd}2J\u{fffd}␍a␉b␍␊c␊");
         let is_escaped = escape_for(StandardStream::Stdout, text) != text;
         assert_eq!(is_escaped, StandardStream::Stdout.is_terminal());
     }

@@ -291,17 +291,15 @@ fn parse_config_file(path: &Path) -> Result<ClusterConfig, ConfigError> {
     let bytes = read_config_file(path)?;
     let invalid = |reason: String| ConfigError::Invalid { path: path.to_owned(), reason };
     let text = decode_text_file::decode(&bytes).map_err(|error| invalid(error.to_string()))?;
-    let original: toml::Table =
-        toml::from_str(&text).map_err(|error| invalid(toml_errors::syntax_error_message(&text, &error)))?;
-
-    let invalid_value = |error| invalid(toml_errors::value_error_message(&text, &error));
+    let invalid_toml = |error| invalid(toml_errors::describe(&text, error));
+    let original: toml::Table = toml::from_str(&text).map_err(invalid_toml)?;
     // Check the values against the text first, because errors from converting the table below lack line numbers.
-    toml::from_str::<ClusterConfig>(&text).map_err(invalid_value)?;
+    toml::from_str::<ClusterConfig>(&text).map_err(invalid_toml)?;
 
     // Replace timings that were copied from the first release's file with the current defaults.
     let migrated = legacy_defaults::migrate_legacy_timings(original.clone());
     let origins = SettingOrigins::from_file(path, &migrated);
-    let mut config: ClusterConfig = migrated.try_into().map_err(invalid_value)?;
+    let mut config: ClusterConfig = migrated.try_into().map_err(invalid_toml)?;
     config.origins = origins;
     if let Some(warning) = legacy_defaults::replaced_timings_warning(&original, &config) {
         config.origins.warning = Some(format!("{}: {warning}", path.display()));

@@ -7,8 +7,8 @@ use std::path::Path;
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::decode_text_file;
 use super::file::{ClusterConfig, ConfigError, ConfiguredNode, DEFAULT_CONFIG, read_config_file, resolve_config_path};
+use super::{decode_text_file, toml_errors};
 use crate::id::NodeId;
 use crate::protocol::address::HostAndPort;
 use crate::protocol::membership::{PEER_PORT_OFFSET, SHARE_LINK_PORT_OFFSET};
@@ -46,7 +46,7 @@ pub fn contents_with_ports(path: &Path, ports: &HttpPorts) -> Result<Vec<u8>, Co
 
 fn replace_ports(original: &[u8], ports: &HttpPorts) -> Result<Vec<u8>, String> {
     let mut text = decode_text_file::decode_untrimmed(original).map_err(|error| error.to_string())?;
-    let located: LocatedNodes = toml::from_str(&text).map_err(|error| error.to_string())?;
+    let located: LocatedNodes = toml::from_str(&text).map_err(|error| toml_errors::describe(&text, error))?;
     match &located.nodes {
         Some(nodes) => replace_addresses(&mut text, nodes, ports),
         None => append_default_nodes(&mut text, ports),

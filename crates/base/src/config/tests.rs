@@ -135,68 +135,51 @@ fn unknown_key_error_includes_line() {
     assert!(error.contains("line 3") && error.contains("heartbeet_ms"), "{error}");
 }
 
-/// Many of these lines look correct on screen, so the error must explain the problem.
+/// Many of these lines look correct on screen.
 #[test]
-fn syntax_errors_include_line_and_explanation() {
-    for (line, expected) in [
-        ("data\u{a0}= \"data\"", "non-ASCII space (U+00A0)"),
-        ("data = “data”", "“ is a typographic quotation mark"),
-        ("data = \"data”", "” is a typographic quotation mark"),
-        ("\u{200b}data = \"data\"", "invisible character"),
-        ("http.upload_s = 60s # a caf\u{a0}é", "60s is not a number of seconds"),
-        ("http.upload_s = \"60s\"", "60s is not a number of seconds"),
-        ("jobs.simulated_delay_ms = 1,000", "1,000 is not a whole number of milliseconds"),
-        ("jobs.simulated_delay_ms = \"20\"", "must not be quoted; hint: write jobs.simulated_delay_ms = 20"),
-        ("jobs.simulated_delay_ms = \"fast\"", "fast is not a whole number"),
-        ("http.hosts = \"cloud.example\"", "expected a list; hint: write http.hosts = [\"cloud.example\"]"),
-        ("jobs.cover = 10.0.0.1:8001", "must be quoted; hint: write jobs.cover = \"10.0.0.1:8001\""),
-        ("data = data", "must be quoted; hint: write data = \"data\""),
-        ("data = /srv/data", "must be quoted; hint: write data = \"/srv/data\""),
-        (r#"data = "C:\Users\me""#, "escape sequence; hint: put the value in single quotes"),
-        ("election.heartbeat_ms = \"20ms\" # to each", "20ms is not a whole number of milliseconds"),
+fn error_names_its_position_and_cause() {
+    for (line, column, cause) in [
+        ("data\u{a0}= \"data\"", 5, "U+00A0"),
+        ("data = “data”", 8, "U+201C"),
+        ("data = \"data”", 14, "U+201D"),
+        ("\u{200b}data = \"data\"", 1, "U+200B"),
+        (r#"data = "C:\Users\me""#, 13, "in single quotes"),
+        (r#"data = "D:\photos""#, 12, "in single quotes"),
+        ("data = /srv/data", 8, "string values must be quoted"),
+        ("http.upload_s = 60s", 17, "without a unit"),
+        ("log.keep_mib = 1,000", 17, "or commas"),
+        ("links.listen = 127.0.0.1:8001", 21, "as \"text\""),
+        ("jobs.workers = \"2\"", 16, "in `jobs.workers`"),
+        ("log_level = \"loud\"", 13, "unknown variant `loud`"),
+        ("limits.colour = 1", 8, "`value_kib`"),
+        ("jobs = { workers = 1, workers = 2 }", 23, "duplicate key"),
+        ("data = \"a\"\rsecrets = \"b\"", 12, "carriage return"),
     ] {
         let error = parse(&format!("# three nodes\n{line}\n")).unwrap_err().to_string();
-        assert!(error.contains("line 2: ") && error.contains(expected), "{line}: {error}");
+        assert!(error.contains(&format!("line 2, column {column}: ")) && error.contains(cause), "{line}: {error}");
     }
     parse("# a caf\u{a0}é\ndata = \"“data”\"\n").unwrap();
 }
 
+/// `--config` can name a file of secrets by mistake.
 #[test]
-fn suggested_line_is_accepted() {
-    for (header, line, suggestion) in [
-        ("[failures]", "random = True", "random = true"),
-        ("[failures]", "random = \"True\"", "random = true"),
-        ("[failures]", "random = off", "random = false"),
-        ("[failures]", "random = 1", "random = true"),
-        ("[failures]", "probability = \"20%\"", "probability = 0.2"),
-        ("[failures]", "probability = 33.3 % # often", "probability = 0.333"),
-        ("[failures]", "probability = \"0.5\"", "probability = 0.5"),
-        ("", "failures.probability = 100%", "failures.probability = 1"),
-        ("[election]", "strategy = Raft", "strategy = \"raft\""),
-        ("[election]", "prefer = \"2\"", "prefer = [2]"),
-        ("[election]", "prefer = 2, 1", "prefer = [2, 1]"),
-        ("[http]", "hosts = a.example, b.example", "hosts = [\"a.example\", \"b.example\"]"),
-        ("[[nodes]]\nid = 1", "http = 127.0.0.1:8001", "http = \"127.0.0.1:8001\""),
-        ("", "data = 2026", "data = \"2026\""),
-    ] {
-        let error = parse(&format!("{header}\n{line}\n")).unwrap_err().to_string();
-        assert!(error.ends_with(&format!("; hint: write {suggestion}")), "{line}: {error}");
-        parse(&format!("{header}\n{suggestion}\n")).unwrap();
+fn error_does_not_quote_a_secret() {
+    for secret in ["9f86d081884c7d659a2feaa0c55ad015", "c2VjcmV0LWtleS1ieXRlcw==", "imagecloud1abcdefgh234567"] {
+        for template in ["SECRET", "# A key.\nSECRET", "key = \"SECRET\"", "key = SECRET", "kept = s3://a:SECRET@b"] {
+            let error = parse(&template.replace("SECRET", secret)).unwrap_err().to_string();
+            assert!(!error.contains(&secret[..12]), "{error}");
+        }
     }
 }
 
 #[test]
-fn quotes_are_not_suggested_if_they_would_not_help() {
-    for (text, expected) in [
-        ("log_level = loud", "unknown variant `loud`"),
-        ("colour = red", "unknown field `colour`"),
-        ("[jobs]\nworkers = many", "many is not a whole number"),
-        ("[jobs]\nworkers = \"1.5\"", "1.5 is not a whole number"),
-        ("[jobs]\nworkers = 1\nworkers = 2", "line 3: workers is defined twice"),
-        ("[links]\n[links]", "line 2: section [links] is defined twice"),
-    ] {
-        let error = parse(text).unwrap_err().to_string();
-        assert!(error.contains(expected) && !error.contains("quoted"), "{text}: {error}");
+fn error_is_one_short_line_of_text() {
+    for filler in ["é", "\\n", "\\u001b[2J", "\u{1b}[2J", "\r"] {
+        for template in ["TEXT", "\"TEXT\" = 1", "log_level = \"TEXT\"", "jobs.workers = \"TEXT\"", "data = \"TEXT"] {
+            let text = template.replace("TEXT", &format!("{}x", filler.repeat(20_000)));
+            let Err(ConfigError::Invalid { reason, .. }) = parse(&text) else { panic!("{template} with {filler:?}") };
+            assert!(reason.chars().count() < 800 && !reason.contains(char::is_control), "{reason}");
+        }
     }
 }
 
@@ -321,7 +304,7 @@ fn errors_pair_each_setting_with_its_own_value() {
         ("jobs.simulated_load = -1", "jobs.simulated_load must be"),
         ("links.address = 'photos.example.org'", "links.address is not a valid base URL"),
         ("links.address = 'https://photos.example.org:99999'", "invalid port number"),
-        ("failures.random = maybe", "write failures.random = true or failures.random = false"),
+        ("failures.random = maybe", "line 1, column 19"),
         ("nodes = []", "no nodes are defined"),
     ] {
         let error = parse(text).unwrap_err().to_string();
