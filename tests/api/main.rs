@@ -33,6 +33,7 @@ mod share_link_editor;
 mod share_links;
 mod sharing;
 mod sharing_flags;
+mod size_limits;
 mod slow_link;
 mod suspended_runner;
 mod unauthorized;

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use actix_web::dev::Payload;
 use actix_web::error::PayloadError;
+use actix_web::http::StatusCode;
 use actix_web::http::header::CONTENT_LENGTH;
 use actix_web::web::{self, JsonBody};
 use actix_web::{Error, FromRequest, HttpRequest};
@@ -199,6 +200,7 @@ where
     let budget = request.app_data::<web::Data<BodyMemoryBudget>>().ok_or_else(missing_state)?;
 
     let max_bytes = select_limit(&node.limits);
+    let value_bytes = node.limits.value_bytes;
     let permit = budget.reserve_request(request, max_bytes)?;
     let reserved_bytes = permit.num_permits();
     let read_timeout = body_timeout(reserved_bytes, node.limits.upload_time);
@@ -208,12 +210,19 @@ where
         let Ok(read_result) = timeout(read_timeout, read).await else {
             return Err(timeout_error(read_timeout).into());
         };
-        read_result.map_err(|error| explain_payload_error(error.into(), max_bytes))
+        read_result.map_err(|error| explain_payload_error(error.into(), max_bytes, value_bytes))
     })
 }
 
-/// Replaces actix-web's error for an oversized or interrupted body with an API error. Other errors are unchanged.
-fn explain_payload_error(error: Error, max_bytes: usize) -> Error {
+/// Replaces the error for an oversized or interrupted body. Other errors are unchanged.
+///
+/// `max_bytes` is derived from `value_bytes`, so the hint names the latter: it is the limit to respect or to raise.
+fn explain_payload_error(error: Error, max_bytes: usize, value_bytes: usize) -> Error {
+    if error.as_response_error().status_code() == StatusCode::PAYLOAD_TOO_LARGE {
+        let ApiError(mut problem) = error::payload_error(&PayloadError::Overflow, max_bytes);
+        problem.detail += &format!("; hint: send at most {value_bytes} bytes of values per request (limits.value_kib)");
+        return ApiError(problem).into();
+    }
     match error.as_error::<PayloadError>() {
         Some(payload_error) => error::payload_error(payload_error, max_bytes).into(),
         None => error,

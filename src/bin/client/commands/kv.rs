@@ -7,7 +7,7 @@ use comfy_table::Table;
 use image_cloud_base::diagnostic;
 use image_cloud_base::id::{NodeId, RequestId};
 use image_cloud_base::protocol::kv::{
-    KvAtomicBatch, KvBatchOperation, KvItem, KvWriteResponse, MAX_VALUE_BYTES, text_or_base64,
+    DEFAULT_MAX_VALUE_BYTES, KvAtomicBatch, KvBatchOperation, KvItem, KvWriteResponse, MAX_VALUE_BYTES, text_or_base64,
 };
 use image_cloud_base::protocol::ledger::KvOperationResult;
 use image_cloud_base::protocol::problem_details::ProblemCode;
@@ -435,7 +435,10 @@ fn read_stdin() -> Result<(Option<String>, Option<String>), CommandError> {
         CommandError::from_io("cannot read standard input", &error, "pass the value as an argument")
     })?;
     if bytes.len() as u64 == limit {
-        let message = format!("the value exceeds the maximum size of {MAX_VALUE_BYTES} bytes");
+        let message = format!(
+            "the value exceeds the nodes' limits.value_kib, which allows {DEFAULT_MAX_VALUE_BYTES} bytes by default \
+             and at most {MAX_VALUE_BYTES}; hint: split the value across several keys"
+        );
         return Err(CommandError::new(CliExitCode::Failure, message));
     }
     Ok(text_or_base64(&bytes))

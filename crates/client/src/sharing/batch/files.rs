@@ -56,13 +56,26 @@ pub fn read_original(path: &Path, limits: &ImageSizeLimits) -> Result<Bytes, Bat
     read_up_to(path, limits.original_bytes, "limits.original_mib")
 }
 
-/// Reads any image, or stdin for `-`. It applies the size limit for sealed files, which are larger than originals.
+/// Reads any image, or stdin for `-`. The limit is the largest of those for originals, sealed files and labeled images.
 pub fn read_any_image(path: &Path, limits: &ImageSizeLimits) -> Result<Bytes, BatchError> {
-    read_up_to(path, limits.max_file_bytes(), "limits.sealed_mib")
+    let limit = limits.max_file_bytes();
+    let setting = if limit == limits.sealed_bytes {
+        "limits.sealed_mib"
+    } else if limit == limits.original_bytes {
+        "limits.original_mib"
+    } else {
+        "limits.megapixels"
+    };
+    read_up_to(path, limit, setting)
+}
+
+/// Reads a file that should be sealed, or stdin for `-`, without parsing it.
+pub fn read_sealed_bytes(path: &Path, limits: &ImageSizeLimits) -> Result<Bytes, BatchError> {
+    read_up_to(path, limits.sealed_bytes, "limits.sealed_mib")
 }
 
 pub fn read_sealed(path: &Path, limits: &ImageSizeLimits) -> Result<SealedImageFile, BatchError> {
-    let bytes = read_any_image(path, limits)?;
+    let bytes = read_sealed_bytes(path, limits)?;
     Ok(SealedImageFile::parse(bytes, limits.clone())?)
 }
 

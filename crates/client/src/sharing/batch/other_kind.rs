@@ -8,7 +8,7 @@ use image_cloud_image::{
 };
 
 use super::error::BatchError;
-use super::files::{file_name, is_pipe, read_any_image, read_first_bytes};
+use super::files::{file_name, is_pipe, read_first_bytes, read_sealed_bytes};
 use super::plan::{PlannedImage, SkipReason, SkippedFile};
 use crate::sharing::SealedImageFile;
 
@@ -21,7 +21,7 @@ const MAX_UNLABELED_CHECKS: usize = 50;
 
 /// Reads a file or pipe that the user has named as a sealed image. If it is labeled instead, the error says so.
 pub fn read_sealed_argument(path: &Path, limits: &ImageSizeLimits) -> Result<SealedImageFile, BatchError> {
-    let bytes = read_any_image(path, limits)?;
+    let bytes = read_sealed_bytes(path, limits)?;
     match SealedImageFile::parse(bytes.clone(), limits.clone()) {
         Err(ImageError::NotSealed) if read_label(&bytes, limits).is_ok() => {
             Err(BatchError::Labeled { path: path.to_owned() })

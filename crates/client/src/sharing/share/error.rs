@@ -28,6 +28,12 @@ pub enum ShareError {
         .path.display()
     )]
     TooLarge { path: PathBuf, mebibytes: u64 },
+    #[error(
+        "{} is larger than {mebibytes} MiB; hint: use a smaller file, or raise limits.original_mib in the \
+         configuration",
+        .path.display()
+    )]
+    OriginalTooLarge { path: PathBuf, mebibytes: u64 },
     #[error("cannot share with yourself: you can always open your own images; hint: specify other users with --to")]
     OwnerAsRecipient,
     #[error("{image} is already encrypted; hint: pass the original image to create a share link")]

@@ -16,9 +16,10 @@ use image_cloud_base::protocol::user::{MAX_SIGNATURE_SKEW_MS, UnixMillis};
 use image_cloud_base::time::unix_millis;
 use image_cloud_base::units::parse::integer_parser;
 use image_cloud_image::seal::sanitize_name;
-use image_cloud_image::{ImageSizeLimits, PreviewKind};
+use image_cloud_image::{ImageSizeLimits, PreviewKind, has_sealed_prefix};
 
 use super::{ShareError, blocking};
+use crate::sharing::batch::read_prefix;
 use crate::sharing::output_file::{OutputDestination, default_sealed_name};
 use crate::sharing::{MAX_NAME_CHARS, ShareLinkImageCopy};
 
@@ -216,38 +217,47 @@ impl ImageSource {
             SourceContents::Memory(bytes) => Ok(bytes.clone()),
             SourceContents::LinkCopy(copy) => Ok(copy.bytes().clone()),
             SourceContents::File(path) => {
-                // The file may already be encrypted, so apply the general file size limit here. The limit for
-                // originals is checked when an original is processed.
-                let limit = limits.max_file_bytes();
                 let path = path.clone();
-                blocking(move || read_image_file(path, limit)).await
+                let limits = limits.clone();
+                blocking(move || read_image_file(path, &limits)).await
             }
         }
     }
 }
 
-fn read_image_file(path: PathBuf, limit: u64) -> Result<Bytes, ShareError> {
-    match read_up_to(&path, limit) {
-        Ok(Some(bytes)) => Ok(bytes.into()),
-        Ok(None) => Err(ShareError::TooLarge { path, mebibytes: limit / (1024 * 1024) }),
+/// Reads up to the general file size limit, because the file may be encrypted, or a photo that a link scales down. The
+/// limit of its kind is checked when it is processed, so a file that exceeds both is rejected with that one.
+fn read_image_file(path: PathBuf, limits: &ImageSizeLimits) -> Result<Bytes, ShareError> {
+    match read_up_to(&path, limits.max_file_bytes()) {
+        Ok(LimitedRead::Complete(bytes)) => Ok(bytes.into()),
+        Ok(LimitedRead::TooLarge { prefix }) if has_sealed_prefix(&prefix) => {
+            Err(ShareError::TooLarge { path, mebibytes: limits.sealed_bytes >> 20 })
+        }
+        Ok(LimitedRead::TooLarge { .. }) => {
+            Err(ShareError::OriginalTooLarge { path, mebibytes: limits.original_bytes >> 20 })
+        }
         Err(source) => Err(ShareError::Unreadable { path, source }),
     }
 }
 
-/// Reads a file, or returns `None` if it has more than `limit` bytes.
-fn read_up_to(path: &Path, limit: u64) -> io::Result<Option<Vec<u8>>> {
+enum LimitedRead {
+    Complete(Vec<u8>),
+    TooLarge { prefix: Vec<u8> },
+}
+
+fn read_up_to(path: &Path, limit: u64) -> io::Result<LimitedRead> {
     let file = File::open(path)?;
     let reported_size = file.metadata()?.len();
     if reported_size > limit {
-        return Ok(None);
+        return Ok(LimitedRead::TooLarge { prefix: read_prefix(path)? });
     }
     // A pipe or a growing file is longer than its reported size. Reading one extra byte shows if it exceeds the limit.
     let mut bytes = Vec::with_capacity(reported_size as usize + 1);
     file.take(limit + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > limit {
-        return Ok(None);
+        return Ok(LimitedRead::TooLarge { prefix: bytes });
     }
-    Ok(Some(bytes))
+    Ok(LimitedRead::Complete(bytes))
 }
 
 #[cfg(test)]
@@ -275,7 +285,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("a.png");
         File::create(&path).unwrap().set_len(3 << 20).unwrap();
-        assert_eq!(read_image_file(path.clone(), 3 << 20).unwrap().len(), 3 << 20);
-        assert!(matches!(read_image_file(path, 2 << 20), Err(ShareError::TooLarge { mebibytes: 2, .. })));
+        let limits = |sealed_mib| ImageSizeLimits::from_config(1, sealed_mib, 0, 1);
+        assert_eq!(read_image_file(path.clone(), &limits(3)).unwrap().len(), 3 << 20);
+        assert!(matches!(read_image_file(path, &limits(2)), Err(ShareError::OriginalTooLarge { mebibytes: 1, .. })));
     }
 }
