@@ -19,7 +19,7 @@ use crate::logging::read_rust_log;
 use crate::output::{deferred_error, flush_queues, print_parser_message, print_result, write_diagnostic};
 use crate::platform::console;
 use crate::platform::process::threads;
-use crate::terminal::{StandardStream, escape_for, terminal_width};
+use crate::terminal::{StandardStream, escape_for, escape_line_for, terminal_width};
 use crate::units::format::wrap_text;
 
 /// Separates a message from its next step. Messages stay on one line in logs and JSON.
@@ -80,12 +80,23 @@ pub fn print_warning(message: impl Display) {
 
 /// Formats an error for the terminal: an `error:` line, then a `hint:` line for each next step in the message.
 pub fn format_error(message: impl Display) -> String {
+    format_multiline_error(escape_line_for(StandardStream::Stderr, message))
+}
+
+/// Like [`format_error`], for a message that has its own line breaks, such as one that quotes a log.
+pub fn format_multiline_error(message: impl Display) -> String {
     fit_terminal(&format!("error: {}", split_hints(message)))
 }
 
 /// Formats a warning for the terminal, like [`format_error`].
 pub fn format_warning(message: impl Display) -> String {
-    fit_terminal(&format!("warning: {}", split_hints(message)))
+    fit_terminal(&format!("warning: {}", format_message(StandardStream::Stderr, message)))
+}
+
+/// Formats a message for `stream`: one line, then a `hint:` line for each next step. A line feed in the message, e.g.
+/// in a file name, does not start a line on a terminal.
+pub fn format_message(stream: StandardStream, message: impl Display) -> String {
+    split_hints(escape_line_for(stream, message))
 }
 
 /// Prepares text for stderr. On a terminal, it is escaped and wrapped.

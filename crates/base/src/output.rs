@@ -16,10 +16,13 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use clap::builder::StyledStr;
+use clap::error::ContextValue;
 use thiserror::Error;
 
 use crate::logging::LogQueue;
 use crate::platform::process::threads;
+use crate::terminal::{StandardStream, escape_for, escape_line_for};
 
 /// How long a flush waits for each queue. With both streams blocked, an exit is delayed by one second.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
@@ -71,6 +74,11 @@ pub fn print_result(text: &str) {
 
 /// Prints help or a version like [`print_result`], or a usage error as a diagnostic, in clap's colors.
 pub fn print_parser_message(message: &clap::Error) {
+    let has_control_characters = quoted_arguments(message).any(|argument| argument.contains(char::is_control));
+    if has_control_characters {
+        write_diagnostic(escape_parser_message(message));
+        return;
+    }
     let written = message.print();
     let is_diagnostic = message.use_stderr();
     if is_diagnostic {
@@ -80,6 +88,27 @@ pub fn print_parser_message(message: &clap::Error) {
     if let Err(error) = written.and_then(|()| io::stdout().flush()) {
         defer_error(error.into());
     }
+}
+
+/// Returns a usage error without colors, and escaped for stderr. Clap quotes arguments verbatim, and a wildcard can put
+/// any file name there.
+pub fn escape_parser_message(message: &clap::Error) -> String {
+    let mut text = message.to_string();
+    for argument in quoted_arguments(message) {
+        // Without colors, clap also drops the escape sequences in an argument.
+        let quoted = StyledStr::from(argument).to_string();
+        if quoted.contains('\n') {
+            text = text.replace(&quoted, &escape_line_for(StandardStream::Stderr, &quoted));
+        }
+    }
+    escape_for(StandardStream::Stderr, &text)
+}
+
+fn quoted_arguments(message: &clap::Error) -> impl Iterator<Item = &String> {
+    message.context().filter_map(|(_kind, value)| match value {
+        ContextValue::String(argument) => Some(argument),
+        _ => None,
+    })
 }
 
 /// Saves the first write failure, to be reported when the process exits. A closed pipe is not a failure.

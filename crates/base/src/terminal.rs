@@ -18,6 +18,11 @@ pub fn escape_for(stream: StandardStream, text: &str) -> String {
     if stream.is_terminal() { escape(text) } else { text.to_owned() }
 }
 
+/// Like [`escape_for`], for text that is meant to be one line. A line feed in it can only come from a name.
+pub fn escape_line_for(stream: StandardStream, line: impl Display) -> String {
+    if stream.is_terminal() { one_line(line) } else { line.to_string() }
+}
+
 /// Makes all control characters visible, even line feeds. Use it for a name that is part of a longer output.
 pub fn one_line(text: impl Display) -> String {
     text.to_string().chars().map(to_visible).collect()

@@ -18,8 +18,7 @@ use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use futures::FutureExt;
 use image_cloud_base::cli::{split_hints, with_generators, with_short_help};
 use image_cloud_base::config::{with_build_id, with_tilde_expansion};
-use image_cloud_base::output::{print_parser_message, write_diagnostic};
-use image_cloud_base::terminal::{StandardStream, escape_for};
+use image_cloud_base::output::{escape_parser_message, print_parser_message, write_diagnostic};
 
 use crate::commands::cluster::{backup, dashboard, events, members, raft_log, standby, state_hash, status, upgrade};
 use crate::commands::faults::{fail, heal, load, partition, slow};
@@ -436,14 +435,11 @@ fn find_image(matches: &clap::ArgMatches) -> Option<String> {
 /// Clap prints the message itself, in color, unless the text has to change: to add the prefix, to put each hint on its
 /// own line, or to escape control characters. A changed text is printed without color.
 pub fn print_parse_error(error: &clap::Error, prefix: &str) {
-    let text = error.to_string();
-    let escape = |text: &str| escape_for(StandardStream::Stderr, text);
-    // Clap quotes arguments verbatim, and a wildcard can put any file name there, even one with control characters.
-    let needs_escaping = error.context().map(|(_, value)| value.to_string()).any(|value| escape(&value) != value);
+    let text = escape_parser_message(error);
     if let Some(message) = text.strip_prefix("error: ") {
         let reformatted = format!("error: {prefix}{}", split_hints(message));
-        if reformatted != text || needs_escaping {
-            write_diagnostic(escape(&reformatted));
+        if reformatted != text {
+            write_diagnostic(reformatted);
             return;
         }
     }

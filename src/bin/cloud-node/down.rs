@@ -8,6 +8,7 @@ use image_cloud_base::cli::print_error;
 use image_cloud_base::diagnostic;
 use image_cloud_base::exit_code;
 use image_cloud_base::id::NodeId;
+use image_cloud_base::terminal::one_line;
 use image_cloud_client::node_runner::control_socket::{self, RunnerControlRequest};
 use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster};
 use tokio::runtime;
@@ -118,7 +119,7 @@ fn run_control_request(paths: &ClusterPathArguments, request: &RunnerControlRequ
 /// Reports that no nodes are running, and returns the exit code. For a request to stop them, that is a success.
 fn report_missing_runner(request: &RunnerControlRequest, data: &Path) -> u8 {
     let data = std::path::absolute(data).unwrap_or_else(|_| data.to_owned());
-    let state = format!("started by `cloud-node up` are running with the data in {}", data.display());
+    let state = format!("started by `cloud-node up` are running with the data in {}", one_line(data.display()));
     let hint = "hint: if you started the nodes in another directory, run this command there";
     if matches!(request, RunnerControlRequest::Stop(_)) {
         diagnostic!(

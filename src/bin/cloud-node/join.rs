@@ -17,7 +17,7 @@ use image_cloud_base::output::{flush_queues, write_diagnostic, write_result};
 use image_cloud_base::platform::console::{STDERR_PATH, is_stdout};
 use image_cloud_base::platform::net::is_local;
 use image_cloud_base::protocol::join::PastedCode;
-use image_cloud_base::terminal::StandardStream;
+use image_cloud_base::terminal::{StandardStream, one_line};
 use image_cloud_base::units::format::{format_duration, pluralize};
 use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::joining::read_code::read_code;
@@ -101,7 +101,7 @@ impl NewNodeArguments {
         let can_move = has_data && (self.start_over || !previous.may_be_needed());
         let members = previous.members();
         let move_aside = move || {
-            let path = previous.move_aside().map_err(usage_error)?.display().to_string();
+            let path = one_line(previous.move_aside().map_err(usage_error)?.display());
             diagnostic!(
                 "note: moved the previous cluster to {path}\nhint: to use it again later, set CLOUD_DATA to that directory"
             );

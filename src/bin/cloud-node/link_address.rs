@@ -8,6 +8,7 @@ use image_cloud_base::cli::{ShellSyntax, print_warning, split_hints};
 use image_cloud_base::config::ClusterConfig;
 use image_cloud_base::diagnostic;
 use image_cloud_base::platform::console::HAS_POSIX_SHELL;
+use image_cloud_base::terminal::one_line;
 use image_cloud_client::node_runner::{
     CaddyfileUpdate, LinkAddress, NodeRunnerError, caddyfile_path, update_caddyfile,
 };
@@ -33,7 +34,7 @@ impl LinkAddressArgument {
         let Some(address) = LinkAddress::for_proxy(config)? else { return Ok(false) };
         let path = caddyfile_path(config);
         match update_caddyfile(config, &address)? {
-            CaddyfileUpdate::Written => diagnostic!("wrote {}", path.display()),
+            CaddyfileUpdate::Written => diagnostic!("wrote {}", one_line(path.display())),
             CaddyfileUpdate::WrittenBeside(new_path) => {
                 let path = path.display();
                 let new_path = new_path.display();
@@ -51,7 +52,7 @@ impl LinkAddressArgument {
 pub fn startup_notice(config: &ClusterConfig) -> Option<String> {
     let Ok(Some(address)) = LinkAddress::for_proxy(config) else { return None };
     let path = caddyfile_path(config);
-    let path_text = path.to_string_lossy();
+    let path_text = one_line(path.display());
     let quoted_path = ShellSyntax::NATIVE.quote(&path_text);
     let command = match fs::read(SERVICE_CADDYFILE) {
         Ok(installed) if fs::read(&path).is_ok_and(|current| current == installed) => {

@@ -6,6 +6,7 @@ use image_cloud_base::cli::print_error;
 use image_cloud_base::diagnostic;
 use image_cloud_base::exit_code;
 use image_cloud_base::output::print_result;
+use image_cloud_base::terminal::one_line;
 use image_cloud_client::node_runner::move_ports;
 
 use crate::local_cluster::ClusterPathArguments;
@@ -37,7 +38,7 @@ pub fn ports(arguments: &MovePortsArguments) -> ExitCode {
         print_result(&format!("node {}  {}\n", node.id, config.url(node)));
     }
     for file in &moved.written_files {
-        diagnostic!("wrote {}", file.display());
+        diagnostic!("wrote {}", one_line(file.display()));
     }
     diagnostic!("next: start the nodes in this directory, e.g. with `cloud-node up`");
     ExitCode::SUCCESS

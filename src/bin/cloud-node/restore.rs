@@ -16,6 +16,7 @@ use image_cloud_base::config::secrets::{ADMIN_TOKEN_FILE, SecretDirectory, is_bu
 use image_cloud_base::config::{ClusterConfig, JoinStage, JoinedNode};
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::membership::MemberAddresses;
+use image_cloud_base::terminal::one_line;
 use image_cloud_client::api::RunningNode;
 use image_cloud_client::node_runner::SelectedCluster;
 use image_cloud_client::{ClientCredentials, ClientSettings, Cluster, NodeAddress};
@@ -153,7 +154,11 @@ pub fn rescue(arguments: &RescueClusterArguments) -> Result<String, NodeError> {
         }
         let mut text = format!("{summary}.\nData that existed only on the other nodes is lost.\n");
         if let Some(old_data) = plan.execute().await? {
-            let _ = writeln!(text, "The old data was kept. Once the cluster is healthy, delete {}", old_data.display());
+            let _ = writeln!(
+                text,
+                "The old data was kept. Once the cluster is healthy, delete {}",
+                one_line(old_data.display())
+            );
         }
         Ok(text + &recovery.next_commands(*node, &addresses))
     })
@@ -324,7 +329,7 @@ impl<'a> ClusterRecoveryContext<'a> {
 /// Returns " --NAME PATH", or an empty string if there is no path.
 fn path_flag(name: &str, path: Option<&Path>) -> String {
     match path {
-        Some(path) => format!(" --{name} {}", ShellSyntax::NATIVE.quote(&path.to_string_lossy())),
+        Some(path) => format!(" --{name} {}", ShellSyntax::NATIVE.quote(&one_line(path.display()))),
         None => String::new(),
     }
 }

@@ -5,6 +5,7 @@ use std::path::Path;
 use image_cloud_base::cli::{ShellSyntax, print_warning};
 use image_cloud_base::diagnostic;
 use image_cloud_base::id::NodeId;
+use image_cloud_base::terminal::one_line;
 use image_cloud_base::units::format::format_list;
 use image_cloud_client::node_runner::control_socket::{compare_build, with_suspension_warning};
 use image_cloud_client::node_runner::{BuildComparison, SelectedCluster, generated_config, unused_settings_warning};
@@ -47,7 +48,7 @@ pub async fn warn_about_runner(selected: &SelectedCluster, paths: &ClusterPathAr
     print_warning(format!("{subject} another build than this command; hint: to start this build, run:"));
     let paths = ClusterPathArguments { config: paths.config.clone().and(running.file), data: paths.data.clone() };
     for arguments in steps_to_this_build(&comparison, selected.config.nodes.len()) {
-        diagnostic!("  {}", command_line(&program, arguments, &paths));
+        diagnostic!("  {}", one_line(command_line(&program, arguments, &paths)));
     }
 }
 

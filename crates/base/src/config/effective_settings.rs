@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
+use crate::terminal::one_line;
 use serde::Serialize;
 use toml::{Table, Value};
 
@@ -94,7 +95,7 @@ pub fn format_settings(settings: &SettingsByKey) -> String {
             None => format!("# {key} is not set"),
         };
         // A file path may contain a newline, which would terminate the comment.
-        let origin = origin.replace(char::is_control, "?");
+        let origin = one_line(origin);
         let _ = writeln!(text, "{line:<44} # {origin}");
     }
     text
@@ -144,7 +145,7 @@ mod tests {
             ("data = ", "cluster.toml"),
             ("{ http = \"localhost:8002\"", "cluster.toml"),
             ("{ http = \"[::1]:1\"", " # --listen"),
-            ("jobs.workers = 3", " # a?b"),
+            ("jobs.workers = 3", " # a␊b"),
             ("# jobs.cover is not set", " # default"),
         ] {
             let line =

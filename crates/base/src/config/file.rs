@@ -21,6 +21,7 @@ use super::{decode_text_file, legacy_defaults, toml_errors};
 use crate::id::NodeId;
 use crate::protocol::address::HostAndPort;
 use crate::protocol::membership::{self, MemberAddresses};
+use crate::terminal::one_line;
 
 /// The default configuration path.
 pub const DEFAULT_CONFIG: &str = "config/cluster.toml";
@@ -302,7 +303,7 @@ fn parse_config_file(path: &Path) -> Result<ClusterConfig, ConfigError> {
     let mut config: ClusterConfig = migrated.try_into().map_err(invalid_toml)?;
     config.origins = origins;
     if let Some(warning) = legacy_defaults::replaced_timings_warning(&original, &config) {
-        config.origins.warning = Some(format!("{}: {warning}", path.display()));
+        config.origins.warning = Some(format!("{}: {warning}", one_line(path.display())));
     }
     Ok(config)
 }

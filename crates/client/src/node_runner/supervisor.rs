@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
-use image_cloud_base::cli::{format_error, split_hints};
+use image_cloud_base::cli::{format_error, format_multiline_error, split_hints};
 use image_cloud_base::config::ClusterConfig;
 use image_cloud_base::exit_code;
 use image_cloud_base::id::NodeId;
@@ -477,7 +477,7 @@ impl NodeRunner {
                     StartupOutcome::Pending => still_pending.push(node),
                     StartupOutcome::Succeeded(line) => lines.push(split_hints(&line)),
                     StartupOutcome::Failed(line) => {
-                        lines.push(format_error(line));
+                        lines.push(format_multiline_error(line));
                         success = false;
                     }
                 }

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use image_cloud_base::id::ImageId;
 use image_cloud_base::protocol::sharing_api::OwnedImage;
+use image_cloud_base::terminal::one_line;
 use image_cloud_base::time::format_local;
 use image_cloud_base::units::format::{format_list, pluralize};
 use image_cloud_image::ImageSizeLimits;
@@ -83,7 +84,8 @@ pub async fn check_remaining_access(
         let count = pluralize(list.unchecked, "image was", "images were");
         messages.push(format!("note: {count} not checked; hint: `{list_command}` has no limit"));
     }
-    messages.extend(records.error.map(|error| format!("warning: the check may have missed an image: {error}")));
+    messages
+        .extend(records.error.map(|error| one_line(format!("warning: the check may have missed an image: {error}"))));
     Ok(messages)
 }
 
@@ -115,7 +117,7 @@ fn describe_versions(versions: &[(&CatalogEntry, &OwnedImage)], holders: &Recipi
 
 /// Joins the first `limit` items, and counts the others.
 fn abbreviate(items: &[String], limit: usize, separator: &str) -> String {
-    let listed: Vec<String> = items.iter().take(limit).map(|item| item.replace(char::is_control, "?")).collect();
+    let listed: Vec<String> = items.iter().take(limit).map(one_line).collect();
     let listed = listed.join(separator);
     if items.len() > limit { format!("{listed}{separator}and {} more", items.len() - limit) } else { listed }
 }

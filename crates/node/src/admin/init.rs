@@ -9,6 +9,7 @@ use image_cloud_base::cli::format_warning;
 use image_cloud_base::config::secrets::NODE_VALIDITY_YEARS;
 use image_cloud_base::config::secrets::bundles::{self, BundleAction, GeneratedSecretBundles};
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode};
+use image_cloud_base::terminal::one_line;
 use image_cloud_base::units::format::{format_list, pluralize};
 
 use super::error::NodeError;
@@ -38,14 +39,14 @@ pub fn add(node: &ConfiguredNode, out: &Path) -> Result<String, NodeError> {
          {id} --listen {http} --secrets {name} --join\nThen add the node from this machine:\n  client --ca \
          {operator_dir}/ca.pem --admin-token-file {operator_dir}/admin.token members add {id} {http}\n(use `members replace \
          {id} {http}` if it replaces an existing node {id})\n",
-        path.display(),
-        operator_dir = bundles.operator.display(),
+        one_line(path.display()),
+        operator_dir = one_line(bundles.operator.display()),
     ))
 }
 
 fn format_instructions(config: &ClusterConfig, bundles: &GeneratedSecretBundles, action: BundleAction) -> String {
     let mut lines = Vec::new();
-    let operator_dir = bundles.operator.display();
+    let operator_dir = one_line(bundles.operator.display());
     let nodes = pluralize(bundles.nodes.len() as u64, "node", "nodes");
     match action {
         BundleAction::Create => lines.push(format!("Created secrets for a new cluster of {nodes}.")),
@@ -74,7 +75,7 @@ fn format_instructions(config: &ClusterConfig, bundles: &GeneratedSecretBundles,
     for ((id, path), node) in bundles.nodes.iter().zip(&config.nodes) {
         lines.push(format!(
             "  {}  to node {id}'s machine ({}), then on that machine run: cloud-node {id} --secrets {}",
-            path.display(),
+            one_line(path.display()),
             node.http.host(),
             path.file_name().unwrap_or_default().to_string_lossy()
         ));

@@ -10,6 +10,7 @@ use image_cloud_base::config::secrets::key_ring::{self, ClusterKeyState, RetireK
 use image_cloud_base::config::secrets::{AdminToken, SecretsError, bundles};
 use image_cloud_base::config::{ClusterConfig, JoinedNode};
 use image_cloud_base::id::KeyId;
+use image_cloud_base::terminal::one_line;
 use image_cloud_base::time::format_local;
 
 use super::error::NodeError;
@@ -60,7 +61,7 @@ pub fn import(location: &ClusterKeyLocation, source: &Path) -> Result<String, No
     let directory = location.directory()?;
     let source_keys = key_ring::list(source)?;
     let key_id = key_ring::import_directory(&directory, source)?;
-    let mut text = format!("Merged the keys in {}. The current cluster key is {key_id}.\n", source.display());
+    let mut text = format!("Merged the keys in {}. The current cluster key is {key_id}.\n", one_line(source.display()));
     for key in key_ring::list(&directory)? {
         let is_usable_in_source = source_keys.iter().any(|other| other.id == key.id && !is_retired(other));
         if is_retired(&key) && is_usable_in_source {
@@ -82,7 +83,7 @@ pub fn retire(location: &ClusterKeyLocation, id: KeyId) -> Result<String, NodeEr
         RetireKeyOutcome::Done(archive_path) => format!(
             "Retired cluster key {id}. Images encrypted with it can no longer be opened.\nThe key was moved to {}, \
              which nodes do not read. Store it elsewhere, or delete it to make the retirement permanent.\n",
-            archive_path.display()
+            one_line(archive_path.display())
         ),
         RetireKeyOutcome::Before => format!("Cluster key {id} is already retired.\n"),
     };
@@ -115,7 +116,11 @@ pub fn rotate_admin_token(location: &ClusterKeyLocation) -> Result<String, NodeE
     match location {
         ClusterKeyLocation::Directory(path) => {
             AdminToken::renew(path)?;
-            let _ = writeln!(text, "Nodes that use the secrets in {} will pick it up within a second.", path.display());
+            let _ = writeln!(
+                text,
+                "Nodes that use the secrets in {} will pick it up within a second.",
+                one_line(path.display())
+            );
             // Check whether `cloud-node create` or `join` set up these secrets. Each server then has its own copy.
             let config = ClusterConfig { secrets: Some(path.clone()), ..ClusterConfig::default() };
             if JoinedNode::exists(&config) {
@@ -172,7 +177,10 @@ fn wait_for_key_caches() {
 }
 
 fn format_pickup_note(path: &Path) -> String {
-    format!("Nodes that use the secrets in {} will pick up the change on their next image job.\n", path.display())
+    format!(
+        "Nodes that use the secrets in {} will pick up the change on their next image job.\n",
+        one_line(path.display())
+    )
 }
 
 /// Copies the operator's keys to each bundle in `bundles_dir`, and returns instructions for deploying them.
@@ -181,14 +189,14 @@ fn update_bundles(bundles_dir: &Path) -> Result<String, NodeError> {
         "Copy a bundle to a temporary directory on its machine, and run `cloud-node key import TEMPORARY --secrets DIR` there:\n",
     );
     for bundle in bundles::distribute_keys(bundles_dir)? {
-        let _ = writeln!(text, "  {}", bundle.display());
+        let _ = writeln!(text, "  {}", one_line(bundle.display()));
     }
     Ok(text)
 }
 
 fn format_copy_instruction(bundle: &Path) -> String {
     let name = bundle.file_name().unwrap_or_default().to_string_lossy();
-    format!("{}  to the directory {name} on its machine", bundle.display())
+    format!("{}  to the directory {name} on its machine", one_line(bundle.display()))
 }
 
 #[cfg(test)]

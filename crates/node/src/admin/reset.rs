@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use image_cloud_base::config::data_lock::DataLock;
 use image_cloud_base::config::{ClusterConfig, JoinedNode};
 use image_cloud_base::id::NodeId;
+use image_cloud_base::terminal::one_line;
 use image_cloud_base::units::format::{self, format_size};
 
 use super::error::NodeError;
@@ -37,7 +38,7 @@ pub fn reset(config: &ClusterConfig, id: NodeId, confirmed: bool) -> Result<Stri
         let has_leftovers = path.symlink_metadata().is_ok() || trash.symlink_metadata().is_ok();
         if !has_leftovers {
             return match configured_address {
-                Ok(_) => Ok(format!("{} does not exist; nothing to delete\n", path.display())),
+                Ok(_) => Ok(format!("{} does not exist; nothing to delete\n", one_line(path.display()))),
                 Err(_) => Err(NodeError::NothingToReset { id, path }),
             };
         }
@@ -45,7 +46,7 @@ pub fn reset(config: &ClusterConfig, id: NodeId, confirmed: bool) -> Result<Stri
             return Err(NodeError::NotConfirmed { id, path, bytes: 0 });
         }
         delete_directory(&path)?;
-        return Ok(format!("deleted {}\n{link_notes}", path.display()));
+        return Ok(format!("deleted {}\n{link_notes}", one_line(path.display())));
     };
 
     let member = directory.member();
@@ -63,7 +64,7 @@ pub fn reset(config: &ClusterConfig, id: NodeId, confirmed: bool) -> Result<Stri
     let next_steps = describe_how_to_rejoin(config, id, &address);
     Ok(format!(
         "deleted {} ({}, incarnation {})\n{link_notes}The cluster no longer recognizes this node. {next_steps}\n",
-        path.display(),
+        one_line(path.display()),
         format_size(bytes),
         member.incarnation
     ))
@@ -91,7 +92,11 @@ fn describe_how_to_rejoin(config: &ClusterConfig, id: NodeId, address: &str) -> 
 pub fn reset_all(config: &ClusterConfig, confirmed: bool) -> Result<String, NodeError> {
     let data = &config.data;
     if !data.exists() {
-        return Ok(format!("{} does not exist; nothing to delete\n{}", data.display(), describe_blobs_left(config)));
+        return Ok(format!(
+            "{} does not exist; nothing to delete\n{}",
+            one_line(data.display()),
+            describe_blobs_left(config)
+        ));
     }
     let StoppedCluster { nodes, lock: _lock, .. } = StoppedCluster::open(config)?;
     let bytes = nodes.iter().map(DataDir::size_bytes).sum::<Result<u64, _>>()?;
@@ -115,7 +120,7 @@ pub fn reset_all(config: &ClusterConfig, confirmed: bool) -> Result<String, Node
         notes += &format!("Data preserved by `cloud-node rescue`, `create` or `join` was not deleted: {preserved}\n");
     }
     if let Some(bundle) = config.secrets.as_ref().filter(|bundle| bundle.exists()) {
-        notes += &format!("The secrets bundle was not deleted: {}\n", bundle.display());
+        notes += &format!("The secrets bundle was not deleted: {}\n", one_line(bundle.display()));
     }
     Ok(format!(
         "deleted the data for {node_count} ({}) and the cluster secrets{link_caveat}; the next start will create a new cluster\n\
@@ -153,7 +158,7 @@ fn plan_reset(data: &Path) -> Result<ResetPlan, DataDirError> {
             plan.to_delete.push(data.join(original_name));
         } else if original_name.starts_with("node-") || original_name.starts_with("old-") {
             // `rescue` leaves `node-N.old-INCARNATION`, and `create` and `join` leave `old-N`.
-            plan.preserved.insert(0, data.join(entry_name).display().to_string());
+            plan.preserved.insert(0, one_line(data.join(entry_name).display()));
         }
     }
     Ok(plan)
@@ -164,8 +169,11 @@ fn describe_links(path: &Path) -> String {
     let mut text = String::new();
     for link in find_links(path) {
         let target = fs::canonicalize(&link).or_else(|_| link.read_link()).unwrap_or_default();
-        text +=
-            &format!("{} was a symbolic link, and its target was not deleted: {}\n", link.display(), target.display());
+        text += &format!(
+            "{} was a symbolic link, and its target was not deleted: {}\n",
+            one_line(link.display()),
+            one_line(target.display())
+        );
     }
     text
 }
@@ -180,7 +188,7 @@ fn describe_blobs_left(config: &ClusterConfig) -> String {
     format!(
         "Stored images were not deleted: {} ({}, {}). Delete that directory unless a backup or another cluster \
          needs it.\n",
-        directory.display(),
+        one_line(directory.display()),
         format::pluralize(usage.count, "file", "files"),
         format_size(usage.bytes)
     )

@@ -17,6 +17,7 @@ use image_cloud_base::config::{ClusterConfig, ConfiguredNode};
 use image_cloud_base::id::{ClusterId, KeyId, MemberId, NodeId};
 use image_cloud_base::protocol::backup::BackupMetadata;
 use image_cloud_base::protocol::membership::{MemberAddresses, majority};
+use image_cloud_base::terminal::one_line;
 use image_cloud_base::time::{format_local, unix_millis};
 use image_cloud_base::units::format;
 
@@ -86,11 +87,11 @@ pub fn check_backup(
     };
     let summary = format!(
         "{} {verdict}: {}, created {} on a cluster with nodes {}.\nThe keys in {} can decrypt its images.\n",
-        file.display(),
+        one_line(file.display()),
         metadata.amount.summary(),
         format_local(metadata.made_unix_ms),
         nodes.join(", "),
-        secrets.display()
+        one_line(secrets.display())
     );
     Ok((summary, report))
 }

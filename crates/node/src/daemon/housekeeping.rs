@@ -17,7 +17,7 @@ use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::status::{NodeHealthWarning, NodeResources, ResourceWarningKind};
 use image_cloud_base::protocol::user::{MAX_SIGNATURE_SKEW_MS, UnixMillis};
 use image_cloud_base::task::spawn_blocking;
-use image_cloud_base::terminal::StandardStream;
+use image_cloud_base::terminal::{StandardStream, one_line};
 use image_cloud_base::time::{format_utc, now, unix_millis};
 use image_cloud_base::timer::Ticker;
 use log::LevelFilter;
@@ -168,7 +168,10 @@ async fn reload_certificate(options: &NodeOptions, reloader: &mut CertificateRel
 fn reload_log_level(options: &NodeOptions) {
     match ClusterConfig::load(options.config.origins.file()) {
         Ok(config) => set_log_level(config.log_level.map(LevelFilter::from)),
-        Err(error) => log::error!("node {}: cannot reload the log level, keeping the current one: {error}", options.id),
+        Err(error) => {
+            let reason = one_line(error);
+            log::error!("node {}: cannot reload the log level, keeping the current one: {reason}", options.id);
+        }
     }
 }
 

@@ -12,6 +12,7 @@ use image_cloud_base::protocol::kv::{
 use image_cloud_base::protocol::ledger::KvOperationResult;
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_base::terminal::one_line;
 use image_cloud_base::units::parse::{integer_parser, parse_duration};
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::{Cluster, ReadConsistency};
@@ -304,7 +305,7 @@ fn items_table(items: &[KvItem]) -> Table {
             item.expires_unix_ms.map_or_else(|| "never".to_owned(), |expires_ms| format_date(UnixMillis(expires_ms)));
         let revision = item.mod_revision.to_string();
         let version = item.version.to_string();
-        table.add_row([item.key.clone(), display_value(item), revision, version, expires]);
+        table.add_row([one_line(&item.key), display_value(item), revision, version, expires]);
     }
     table
 }

@@ -344,7 +344,7 @@ pub fn summarize_interrupted_batch() {
 /// Joins the first few names, and counts the others.
 pub fn list_names(names: &[String]) -> String {
     let (listed, others) = names.split_at(names.len().min(MAX_LISTED_NAMES));
-    let listed = listed.join(", ").replace(char::is_control, "?");
+    let listed = listed.join(", ");
     if others.is_empty() { listed } else { format!("{listed} and {} more", others.len()) }
 }
 

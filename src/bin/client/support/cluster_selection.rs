@@ -9,6 +9,7 @@ use std::time::Duration;
 use image_cloud_base::config::ClusterConfig;
 use image_cloud_base::config::secrets::CLUSTER_KEY_FILE;
 use image_cloud_base::diagnostic;
+use image_cloud_base::terminal::one_line;
 use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::api::follow_members;
 use image_cloud_client::selection::{ClusterOptions, OtherUser, Selection, SelectionError};
@@ -121,7 +122,7 @@ impl ClusterConnectionArguments {
             // A command may call this method repeatedly. Only the first call saves the hints and prints the note.
             let is_first_call = self.alternatives.set(selection.hints()).is_ok();
             if is_first_call && !self.is_json {
-                diagnostic!("note: {note}");
+                diagnostic!("note: {}", one_line(note));
             }
         }
         if let Some(other_user) = selection.other_user {

@@ -3,7 +3,7 @@
 use image_cloud_base::cli::fit_terminal;
 use image_cloud_base::output::write_diagnostic;
 use image_cloud_base::platform::console::TerminalLineReader;
-use image_cloud_base::terminal::StandardStream;
+use image_cloud_base::terminal::{StandardStream, one_line};
 use image_cloud_client::joining::read_code::read_line;
 
 use crate::support::exit_codes::{CliExitCode, CommandError};
@@ -14,7 +14,8 @@ pub async fn confirm(consequence: &str, prompt: &str) -> Result<(), CommandError
     if !StandardStream::Stdin.is_terminal() {
         return Err(CommandError::new(CliExitCode::Failure, format!("{consequence}; hint: pass --yes to confirm")));
     }
-    write_diagnostic(fit_terminal(&format!("{consequence}. {prompt} [y/N]")) + " ");
+    let question = one_line(format!("{consequence}. {prompt} [y/N]"));
+    write_diagnostic(fit_terminal(&question) + " ");
     // A failed read counts as "no".
     let input = read_line(&mut TerminalLineReader::default()).await.unwrap_or_default();
     match String::from_utf8_lossy(&input).trim().to_lowercase().as_str() {

@@ -8,7 +8,7 @@ pub use super::output_format::OutputFormat;
 
 use image_cloud_base::output::{StdoutError, write_result};
 use image_cloud_base::protocol::user::UnixMillis;
-use image_cloud_base::terminal::{StandardStream, escape_for, terminal_width};
+use image_cloud_base::terminal::{StandardStream, escape_for, escape_line_for, one_line, terminal_width};
 use image_cloud_base::time;
 use image_cloud_base::units::format;
 
@@ -18,11 +18,16 @@ use crate::support::exit_codes::{CliExitCode, CommandError};
 const MIN_ID_DIGITS: usize = 32;
 
 /// Writes a line to stdout, escaped if that is a terminal. On a broken pipe, the command exits silently.
-pub fn print_line(text: &str) -> Result<(), CommandError> {
+pub fn print_line(line: &str) -> Result<(), CommandError> {
+    print_lines(&escape_line_for(StandardStream::Stdout, line))
+}
+
+/// Like [`print_line`], but keeps line breaks. The caller passes any name in `text` through [`one_line`].
+pub fn print_lines(text: &str) -> Result<(), CommandError> {
     print_bytes(format!("{text}\n").as_bytes())
 }
 
-/// Writes bytes to stdout, like [`print_line`].
+/// Writes bytes to stdout, like [`print_lines`].
 pub fn print_bytes(bytes: &[u8]) -> Result<(), CommandError> {
     if !StandardStream::Stdout.is_terminal() {
         return print_unescaped(bytes);
@@ -71,7 +76,7 @@ impl TableLayout {
 
 /// Prints a table that fits the terminal. Redirected output gets the full table.
 pub fn print_table(build_table: impl Fn(TableLayout) -> Table, optional_columns: &[usize]) -> Result<(), CommandError> {
-    print_line(&fit_table(build_table, optional_columns, terminal_width()).to_string())
+    print_lines(&fit_table(build_table, optional_columns, terminal_width()).to_string())
 }
 
 /// Builds a table at most `width` characters wide. If the full table is too wide, it is rebuilt with
@@ -122,7 +127,7 @@ fn values_table(values: &Value, layout: TableLayout) -> Table {
         for (name, value) in fields {
             let text = match value {
                 Value::String(id) if is_id(id) => layout.id(id),
-                Value::String(text) => text.clone(),
+                Value::String(text) => one_line(text),
                 Value::Null => "-".into(),
                 Value::Array(items) if items.is_empty() => "-".into(),
                 Value::Array(items) => items.iter().map(value_to_string).collect::<Vec<_>>().join("\n"),
@@ -136,7 +141,7 @@ fn values_table(values: &Value, layout: TableLayout) -> Table {
 
 fn value_to_string(value: &Value) -> String {
     match value {
-        Value::String(text) => text.clone(),
+        Value::String(text) => one_line(text),
         other => other.to_string(),
     }
 }

@@ -4,14 +4,17 @@
 use std::fmt::Display;
 use std::path::Path;
 
-use image_cloud_base::cli::{fit_terminal, format_warning, print_warning, split_hints};
+use image_cloud_base::cli::{
+    fit_terminal, format_message, format_warning, print_warning, split_hints, wrap_for_terminal,
+};
 use image_cloud_base::diagnostic;
 use image_cloud_base::platform::console;
+use image_cloud_base::terminal::StandardStream;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
 use crate::support::exit_codes::{CliExitCode, CommandError};
-use crate::support::output::{json_line, print_line};
+use crate::support::output::{json_line, print_line, print_lines};
 
 /// One result of a command, as both text and JSON.
 #[derive(Clone, Debug)]
@@ -46,13 +49,20 @@ impl Report {
 
     /// Adds a line of text for stderr.
     pub fn message(mut self, text: impl Display) -> Report {
-        self.lines.push(ConsoleOutputLine::Stderr(split_hints(text)));
+        self.lines.push(ConsoleOutputLine::Stderr(format_message(StandardStream::Stderr, text)));
         self
     }
 
     /// Adds a line of text for stdout.
     pub fn output(mut self, text: impl Display) -> Report {
-        self.lines.push(ConsoleOutputLine::Stdout(split_hints(text)));
+        self.lines.push(ConsoleOutputLine::Stdout(format_message(StandardStream::Stdout, text)));
+        self
+    }
+
+    /// Like [`Report::output`], but wraps a long line between words.
+    pub fn wrapped_output(mut self, text: impl Display) -> Report {
+        let line = format_message(StandardStream::Stdout, text);
+        self.lines.push(ConsoleOutputLine::Stdout(wrap_for_terminal(&line)));
         self
     }
 
@@ -99,7 +109,7 @@ impl Reporter {
         }
         for line in &report.lines {
             match line {
-                ConsoleOutputLine::Stdout(text) => print_line(text)?,
+                ConsoleOutputLine::Stdout(text) => print_lines(text)?,
                 ConsoleOutputLine::Stderr(text) => diagnostic!("{}", fit_terminal(text)),
             }
         }
@@ -124,6 +134,11 @@ pub fn warn(message: impl Display) {
 
 /// Prints a status message to stderr, with each hint on its own line.
 pub fn notify(message: impl Display) {
+    diagnostic!("{}", fit_terminal(&format_message(StandardStream::Stderr, message)));
+}
+
+/// Like [`notify`], for a message that has its own line breaks. The caller escapes the names in it.
+pub fn notify_lines(message: impl Display) {
     diagnostic!("{}", fit_terminal(&split_hints(message)));
 }
 

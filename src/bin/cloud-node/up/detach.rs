@@ -8,11 +8,12 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use image_cloud_base::cli::{print_error, print_warning};
+use image_cloud_base::cli::{format_multiline_error, print_warning};
 use image_cloud_base::diagnostic;
 use image_cloud_base::exit_code;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::process::Daemon;
+use image_cloud_base::terminal::one_line;
 use image_cloud_base::time::now;
 use image_cloud_client::node_runner::control_socket::RunnerControlRequest;
 use image_cloud_client::node_runner::{CombinedNodeLog, NodeRunnerError, SelectedCluster};
@@ -54,14 +55,15 @@ pub(super) async fn detach(
             break reply;
         }
         if now() >= deadline || runner.has_exited()? {
-            print_error(describe_runner_failure(&log_path(selected), old_log_length));
+            let message = describe_runner_failure(&log_path(selected), old_log_length);
+            diagnostic!("{}", format_multiline_error(message));
             return Ok(exit_code::FAILURE);
         }
         tokio::time::sleep(RUNNER_POLL_INTERVAL).await;
     };
 
     print_address_changes(selected, &nodes).await?;
-    diagnostic!("log: {}", log_path(selected).display());
+    diagnostic!("log: {}", one_line(log_path(selected).display()));
     if let Some(notice) = lan::update_marker_and_describe(selected, home_addresses) {
         diagnostic!("{notice}");
     }
@@ -98,7 +100,7 @@ fn describe_runner_failure(log: &Path, old_log_length: u64) -> String {
     let output = format!("\n{}", String::from_utf8_lossy(this_run));
     match output.rsplit_once("\nerror: ") {
         Some((_, error)) => format!("the runner failed to start: {}", error.trim_end()),
-        None => format!("the runner failed to start; hint: check {}", log.display()),
+        None => format!("the runner failed to start; hint: check {}", one_line(log.display())),
     }
 }
 
@@ -125,8 +127,6 @@ async fn print_address_changes(selected: &SelectedCluster, started: &[NodeId]) -
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::cli::format_error;
-
     use super::*;
 
     #[test]
@@ -135,7 +135,7 @@ mod tests {
         let log = directory.path().join("nodes.log");
         let (earlier, current) = ("error: old\n", "error: disk is full\nhint: delete some files\n");
         std::fs::write(&log, format!("{earlier}{current}")).unwrap();
-        let message = |start: usize| format_error(describe_runner_failure(&log, start as u64));
+        let message = |start: usize| format_multiline_error(describe_runner_failure(&log, start as u64));
         assert_eq!(message(earlier.len()), "error: the runner failed to start: disk is full\nhint: delete some files");
         assert_eq!(
             message(earlier.len() + current.len()),

@@ -14,6 +14,7 @@ use image_cloud_base::config::data_lock::DataLock;
 use image_cloud_base::diagnostic;
 use image_cloud_base::exit_code;
 use image_cloud_base::id::NodeId;
+use image_cloud_base::terminal::one_line;
 use image_cloud_client::node_runner::control_socket::RunnerControlRequest;
 use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster, discard_unused_config};
 use image_cloud_client::selection::record_start;
@@ -199,7 +200,7 @@ fn finish_background_start(selected: &SelectedCluster, paths: &ClusterPathArgume
         let Some(path) = path else { continue };
         let is_already_set = std::env::var_os(variable).is_some_and(|value| value == *path);
         if !is_already_set {
-            diagnostic!("hint: for these commands, set {variable} to {}", path.display());
+            diagnostic!("hint: for these commands, set {variable} to {}", one_line(path.display()));
         }
     }
     // Make this cluster the default of `client`.

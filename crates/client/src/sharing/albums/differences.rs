@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use image_cloud_base::id::{ImageId, UserId};
+use image_cloud_base::terminal::one_line;
 use image_cloud_base::time::format_local;
 use image_cloud_base::units::format::{format_list, pluralize};
 use image_cloud_image::ImageSizeLimits;
@@ -109,7 +110,7 @@ impl AlbumContext<'_> {
     /// Names a share link. The cluster treats a link like a user, so its ID is a [`UserId`].
     fn link_name(&self, id: UserId) -> String {
         let link = &self.current.links[&id];
-        format!("share link {} for {}", link.number, link.name.replace(char::is_control, "?"))
+        format!("share link {} for {}", link.number, one_line(&link.name))
     }
 
     /// Lists the first few images by name, and counts the rest.
@@ -118,7 +119,7 @@ impl AlbumContext<'_> {
         for &image in images.iter().take(MAX_NAMED_IMAGES) {
             // Use the name of the owner's file, because a link's copy of it may have another extension.
             let original = self.record.original_of_copy(image).unwrap_or(image);
-            names.push(self.image_label(original).replace(char::is_control, "?"));
+            names.push(one_line(self.image_label(original)));
         }
         names.sort();
         let unnamed_count = images.len() - names.len();

@@ -15,6 +15,7 @@ use std::path::Path;
 use image_cloud_base::config::secrets::SecretsError;
 use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::user::User;
+use image_cloud_base::terminal::one_line;
 use image_cloud_image::seal::sanitize_name;
 
 use super::plan::{Changes, CurrentLink, CurrentRights, Holder};
@@ -74,7 +75,7 @@ impl<'a> AlbumContext<'a> {
     }
 
     pub fn announce(&self, notice: &str) {
-        let message = notice.replace(char::is_control, "?");
+        let message = one_line(notice);
         self.sharer.warn(ShareWarning::AlbumDuplicate { message });
     }
 

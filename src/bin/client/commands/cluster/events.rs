@@ -11,7 +11,7 @@ use image_cloud_client::observe::{ClusterObserver, ClusterPollResult};
 
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError};
-use crate::support::output::{OutputFormat, json_line, print_line};
+use crate::support::output::{OutputFormat, json_line, print_line, print_lines};
 
 /// Polling interval of `--follow`.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -120,7 +120,7 @@ pub async fn explain_election(
         Some(columns) => details.to_wrapped_text(usize::from(columns)),
         None => details.to_string(),
     };
-    print_line(text.trim_end())?;
+    print_lines(text.trim_end())?;
     // The time comes from the winner's event history, so it is omitted if the winner has restarted since.
     let events = ClusterObserver::new(cluster).poll().await.events;
     match election_time(&events, details.result.coordinator) {

@@ -8,7 +8,7 @@ use image_cloud_client::observe::RaftLogComparison;
 
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError};
-use crate::support::output::{OutputFormat, json_line, print_line};
+use crate::support::output::{OutputFormat, json_line, print_line, print_lines};
 use crate::support::report::warn;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -70,7 +70,7 @@ pub async fn run(arguments: &ClusterLogArguments, target: &ClusterConnectionArgu
     let table = RaftLogComparison::from_tails(&tails, *entry_count);
     match output {
         OutputFormat::Json => print_line(&json_line(&table)?)?,
-        OutputFormat::Table => print_line(&table.lines(terminal_width().map(usize::from)).join("\n"))?,
+        OutputFormat::Table => print_lines(&table.lines(terminal_width().map(usize::from)).join("\n"))?,
     }
     if requested_node.is_none() {
         for error in &errors {

@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::confirm;
 use crate::support::exit_codes::{CliExitCode, CommandError};
-use crate::support::output::{OutputFormat, json_line, print_line};
+use crate::support::output::{OutputFormat, json_line, print_line, print_lines};
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
@@ -104,5 +104,5 @@ fn print_upgrade(upgrade: &ClusterUpgradeStatus, format: OutputFormat) -> Result
     }
     let suffix = if is_finished { "; no upgrade is in progress" } else { "" };
     let text = next_step.unwrap_or_else(|| upgrade.releases() + suffix);
-    print_line(&split_hints(text))
+    print_lines(&split_hints(text))
 }

@@ -66,10 +66,11 @@ pub async fn run(
         let id = batch.inputs.id(image);
         let fields = json!({ "input": input, "output": output, "output_bytes": bytes, "image": id });
         let message = format!("decrypted {input}: {output} ({})", format_size(bytes));
-        Ok(Report::new("decrypted", fields)
-            .message(message)
-            .message(describe_terms(&unsealed.terms))
-            .warnings(warnings))
+        let mut report = Report::new("decrypted", fields).message(message);
+        for line in describe_terms(&unsealed.terms) {
+            report = report.message(line);
+        }
+        Ok(report.warnings(warnings))
     };
     // Decryption is local, so there are no transfers to show.
     let transfer_client = None;
@@ -77,9 +78,9 @@ pub async fn run(
 }
 
 /// Lists the users that the image was encrypted for. Their names and remaining views are known only to the cluster.
-fn describe_terms(terms: &ImageAccessTerms) -> String {
+fn describe_terms(terms: &ImageAccessTerms) -> Vec<String> {
     if terms.owner.is_none() && terms.rights.is_empty() {
-        return "embedded user IDs and initial quotas: none (the image has no owner)".to_owned();
+        return vec!["embedded user IDs and initial quotas: none (the image has no owner)".to_owned()];
     }
     let mut lines = vec!["embedded user IDs and initial quotas (`client users` shows the names):".to_owned()];
     if let Some(owner) = terms.owner {
@@ -88,7 +89,7 @@ fn describe_terms(terms: &ImageAccessTerms) -> String {
     for (user, views) in &terms.rights {
         lines.push(format!("  {user} {}", pluralize(*views, "view", "views")));
     }
-    lines.join("\n")
+    lines
 }
 
 /// Reads the cluster key at `path`, and the old and retired keys that are stored next to it.

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use image_cloud_base::cli::wrap_for_terminal;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::user::BodyHash;
@@ -140,7 +139,7 @@ fn summary_report(
         if node_texts.is_empty() { "no node".into() } else { node_texts.join(", ") },
         directory.display()
     );
-    Report::new("summary", fields).output(wrap_for_terminal(&line))
+    Report::new("summary", fields).wrapped_output(line)
 }
 
 /// Returns the signer for the requests, or `None` if they need no signature. They are signed if `--user` is given, or

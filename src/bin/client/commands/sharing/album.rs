@@ -11,6 +11,7 @@ use std::time::Duration;
 use comfy_table::Table;
 use image_cloud_base::cli::ShellSyntax;
 use image_cloud_base::id::ImageId;
+use image_cloud_base::terminal::one_line;
 use image_cloud_base::units::format::pluralize;
 use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::sharing::albums::{Album, AlbumEdit};
@@ -290,7 +291,7 @@ fn albums_table(albums: &[Album], image_names: &BTreeMap<ImageId, String>) -> Ta
             recipients.push(format!("{recipient}: {}", pluralize(*views, "view", "views")));
         }
         let links: Vec<String> = album.links.keys().map(ToString::to_string).collect();
-        table.add_row([album.name.clone(), images, recipients.join("\n"), links.join(", ")]);
+        table.add_row([one_line(&album.name), images, recipients.join("\n"), links.join(", ")]);
     }
     table
 }
@@ -307,7 +308,7 @@ fn list_images(album: &Album, image_names: &BTreeMap<ImageId, String>) -> String
     let mut lines = Vec::new();
     for (name, image) in images {
         let id_prefix = &image.to_string()[..ID_PREFIX_DIGITS];
-        lines.push(format!("{id_prefix}  {}", name.replace(char::is_control, "?")));
+        lines.push(format!("{id_prefix}  {}", one_line(name)));
     }
     lines.join("\n")
 }

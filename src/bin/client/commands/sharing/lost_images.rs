@@ -34,7 +34,7 @@ fn describe_images(images: &[ImageId], session: &UserSession) -> String {
     let mut names = Vec::new();
     for image in images.iter().take(MAX_NAMED) {
         if let Ok(Some(entry)) = session.identity.catalog_entry(*image) {
-            names.push(entry.name.replace(char::is_control, " "));
+            names.push(entry.name.clone());
         }
     }
     let are_all_named = names.len() == images.len();

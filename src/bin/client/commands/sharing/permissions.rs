@@ -8,6 +8,7 @@ use image_cloud_base::id::{ImageId, RequestId, UserId};
 use image_cloud_base::protocol::rights::{ImageRightsAction, MAX_VIEWS};
 use image_cloud_base::protocol::sharing_api::ImageRightsActionResponse;
 use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_base::terminal::one_line;
 use image_cloud_base::time::unix_millis;
 use image_cloud_base::units::format::pluralize;
 use image_cloud_base::units::parse::{integer_parser, parse_duration};
@@ -25,7 +26,7 @@ use crate::support::exit_codes::{CliExitCode, CommandError, with_user_flag};
 use crate::support::image_arguments::{EncryptedImagesArgument, ImagePaths, ImagesAndUserArgument};
 use crate::support::image_batch::{ImageBatch, Planner};
 use crate::support::output::{OutputFormat, format_date};
-use crate::support::report::{notify, warn};
+use crate::support::report::{notify_lines, warn};
 use crate::support::user_identity::UserIdentityArguments;
 
 /// Flags shared by the commands that change permissions.
@@ -384,10 +385,11 @@ impl<'a> PermissionCommand<'a> {
             Ok(check_remaining_access(session, name, photos, &self.state.selected, &self.target.limits()).await?)
         };
         let messages = check.await.unwrap_or_else(|error: CommandError| {
-            vec![format!("warning: cannot check which images stay open: {}", error.message.unwrap_or_default())]
+            let reason = one_line(error.message.unwrap_or_default());
+            vec![format!("warning: cannot check which images stay open: {reason}")]
         });
         for message in messages {
-            notify(with_user_flag(&message, self.target.user.as_deref()));
+            notify_lines(with_user_flag(&message, self.target.user.as_deref()));
         }
         result
     }

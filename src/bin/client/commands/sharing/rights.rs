@@ -7,6 +7,7 @@ use image_cloud_base::diagnostic;
 use image_cloud_base::id::UserId;
 use image_cloud_base::protocol::rights::ViewBalance;
 use image_cloud_base::protocol::sharing_api::RightsInfo;
+use image_cloud_base::terminal::one_line;
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::sharing::UserNames;
 use image_cloud_client::sharing::batch::PlannedImage;
@@ -118,7 +119,7 @@ fn rights_table(
                 None => (balance, ""),
             };
             let row = [
-                image.clone(),
+                one_line(image),
                 names.display_name(user),
                 format_count(balance.left, &balance),
                 format_count(balance.granted, &balance),

@@ -2,6 +2,7 @@
 
 use comfy_table::Table;
 use image_cloud_base::protocol::rights::{MAX_VIEWS, ViewBalance};
+use image_cloud_base::terminal::one_line;
 use image_cloud_client::sharing::DecryptedShareLink;
 
 use crate::commands::sharing::lost_images::warn_about_lost_images;
@@ -53,7 +54,7 @@ fn links_table(links: &[DecryptedShareLink]) -> Table {
         table.add_row([
             number.to_string(),
             name.clone().unwrap_or_else(|| "?".to_owned()),
-            images.clone(),
+            one_line(images),
             format_views_left(link),
             format_date(*expires_at),
             last_opened_at.map_or_else(|| "never".to_owned(), format_date),

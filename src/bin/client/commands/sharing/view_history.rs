@@ -8,6 +8,7 @@ use comfy_table::Table;
 use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::rights::{ImageAuditEntry, ImageRightsAction, MAX_VIEWS};
 use image_cloud_base::protocol::sharing_api::OwnedImage;
+use image_cloud_base::terminal::one_line;
 use image_cloud_base::units::format::pluralize;
 use image_cloud_client::keystore::CatalogEntry;
 use image_cloud_client::sharing::audit::{ImageAuditReport, verify};
@@ -156,7 +157,7 @@ fn history_table(audits: &[(String, Vec<ImageAuditEntry>)], names: &UserNames, f
     for (image, entries) in audits {
         for entry in entries {
             let row = [
-                image.clone(),
+                one_line(image),
                 entry.number.to_string(),
                 format_date(entry.at),
                 names.display_name(entry.by),
@@ -274,11 +275,11 @@ fn images_table(
 /// Returns the original's name and the encrypted file's name. Both are needed, because an original may be encrypted
 /// several times for different recipients.
 fn describe_file_names(entry: &CatalogEntry) -> String {
-    let mut text = entry.name.escape_debug().to_string();
+    let mut text = one_line(&entry.name);
     if let Some(path) = &entry.file
         && let Some(encrypted_name) = path.file_name()
     {
-        text += &format!("\nin {}", encrypted_name.to_string_lossy().escape_debug());
+        text += &format!("\nin {}", one_line(encrypted_name.display()));
     }
     text
 }
