@@ -21,7 +21,7 @@ use anyhow::{Context, Result};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, CommandFactory, FromArgMatches};
 use image_cloud_base::cli::{
-    exit_with_parser_message, print_error, print_warning, run_generator, with_generators, with_headings,
+    exit_with_parser_message, format_multiline_error, print_error, print_warning, run_generator, with_generators, with_headings,
     with_short_help,
 };
 use image_cloud_base::config::{with_build_id, with_tilde_expansion};
@@ -100,7 +100,7 @@ fn report_error(error: &anyhow::Error) -> ExitCode {
     if let Some(error) = error.downcast_ref::<clap::Error>() {
         exit_with_parser_message(error);
     }
-    print_error(format_args!("{error:#}"));
+    diagnostic!("{}", format_multiline_error(format_args!("{error:#}")));
     wait_for_diagnostics();
     match error.downcast_ref::<SetupError>() {
         Some(error) => ExitCode::from(error.exit_code()),

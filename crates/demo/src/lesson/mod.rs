@@ -25,7 +25,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
-use image_cloud_base::cli::print_error;
+use image_cloud_base::cli::{format_multiline_error, print_error};
+use image_cloud_base::diagnostic;
 use image_cloud_base::exit_code;
 use image_cloud_base::output::wait_for_diagnostics;
 use image_cloud_base::terminal::StandardStream;
@@ -83,7 +84,7 @@ pub async fn run(arguments: LessonArguments) -> ExitCode {
     match run_command(&arguments).await {
         Ok(code) => ExitCode::from(code),
         Err(error) => {
-            print_error(format_args!("{error:#}"));
+            diagnostic!("{}", format_multiline_error(format_args!("{error:#}")));
             wait_for_diagnostics();
             ExitCode::from(if error.is::<LocalClusterError>() { exit_code::UNAVAILABLE } else { exit_code::FAILURE })
         }

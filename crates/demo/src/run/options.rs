@@ -347,7 +347,7 @@ mod tests {
         assert!(resolve(&["--rate", "NaN"]).unwrap_err().to_string().contains("--rate"));
         assert!(resolve(&["--clients", "10000", "--requests", "1000"]).unwrap_err().to_string().contains("--clients"));
         assert!(resolve(&["--op", "share", "--clients", "1"]).unwrap_err().to_string().contains("--clients 2"));
-        assert!(resolve(&["--attach", "here", "--verify", "none"]).unwrap_err().to_string().contains("--attach"));
+        assert!(resolve(&["--attach", "ftp://here", "--verify", "none"]).unwrap_err().to_string().contains("--attach"));
         for line in
             [["--clients", "0"], ["--verify", "some"], ["--threshold", "p95<250"], ["--nodes", "0"], ["--nodes", "32"]]
         {

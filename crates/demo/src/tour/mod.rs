@@ -9,7 +9,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
-use image_cloud_base::cli::print_error;
+use image_cloud_base::cli::format_multiline_error;
+use image_cloud_base::diagnostic;
 use image_cloud_base::exit_code;
 use image_cloud_base::output::{print_result, wait_for_diagnostics};
 use image_cloud_base::time::unix_millis;
@@ -55,7 +56,7 @@ pub async fn run(arguments: TourArguments) -> ExitCode {
     match run_tour(&arguments).await {
         Ok(code) => ExitCode::from(code),
         Err(error) => {
-            print_error(format_args!("{error:#}"));
+            diagnostic!("{}", format_multiline_error(format_args!("{error:#}")));
             wait_for_diagnostics();
             ExitCode::from(if error.is::<LocalClusterError>() { exit_code::UNAVAILABLE } else { exit_code::FAILURE })
         }
