@@ -422,6 +422,8 @@ async fn original_selects_its_own_copy_and_label_takes_several_images() {
     }
     fixture.run_ok("label @photo.png @twin.png --to bob --quota 3 -o @labels/").await;
     assert!(["photo", "twin"].iter().all(|name| fixture.path(&format!("labels/labelled_{name}.png")).is_file()));
+    fixture.run_ok("label @twin.png --to bob --quota 3 -o @single/").await;
+    assert!(fixture.path("single/labelled_twin.png").is_file());
 }
 
 mod slow {

@@ -61,6 +61,7 @@ pub async fn run(
     let outputs = output.resolve(&batch.inputs, directory_in_hint)?;
     let names = to.iter().flat_map(|list| list.split([',', ';']));
     let label = ImageLabel { usernames: names.map(|name| name.trim().to_owned()).collect(), quota: *quota };
+    let has_default_output = batch.inputs.is_single() && output.output.is_none();
     let labeler = Labeler { cluster: target.open()?, label, identity: user, session: OnceCell::new() };
     labeler.connect().await?;
 
@@ -79,7 +80,7 @@ pub async fn run(
 
         // Images are labeled concurrently but saved in input order, so that every run gives them the same file names.
         turn.wait().await;
-        let name = if batch.inputs.is_single() { DEFAULT_OUTPUT.into() } else { labeled_name(input) };
+        let name = if has_default_output { DEFAULT_OUTPUT.into() } else { labeled_name(input) };
         let saved_file = outputs.save(&name, &labeled.image)?;
         let written = WrittenImage {
             input,
