@@ -78,6 +78,7 @@ pub mod file_format;
 pub mod file_name;
 mod heif;
 mod job_kind;
+mod jpeg;
 pub mod limits;
 pub mod lsb;
 pub mod lsb_label;

@@ -1,31 +1,13 @@
 //! Extracts the segments of a JPEG (ITU-T T.81) that are needed to display it.
-//!
-//! A *segment* consists of the byte 0xff, a *marker* that gives its type, a 16-bit length and a body. The pixels are in
-//! one or more *scans*, each a start-of-scan segment followed by entropy-coded data that runs up to the next marker.
-//! A *frame* segment precedes the scans. It declares the number of color components, and whether the image is
-//! *sequential* (each component is in one scan) or *progressive* (later scans refine earlier ones).
 
 use super::orientation_only;
+use crate::jpeg::{
+    APP0, APP1, APP2, APP14, ARITHMETIC_TABLES, BASELINE_FRAME, COMMENT, END_OF_IMAGE, EXTENDED_SEQUENTIAL_FRAME,
+    HUFFMAN_TABLES, LENGTH_BYTES, NUMBER_OF_LINES, QUANTIZATION_TABLES, RESTART_INTERVAL, SIGNATURE, START_OF_SCAN,
+    Segment, next_marker_offset, skip_stray_bytes,
+};
 
-const BASELINE_FRAME: u8 = 0xc0;
-const EXTENDED_SEQUENTIAL_FRAME: u8 = 0xc1;
-const HUFFMAN_TABLES: u8 = 0xc4;
-const ARITHMETIC_TABLES: u8 = 0xcc;
-const END_OF_IMAGE: u8 = 0xd9;
-const START_OF_SCAN: u8 = 0xda;
-const QUANTIZATION_TABLES: u8 = 0xdb;
-const NUMBER_OF_LINES: u8 = 0xdc;
-const RESTART_INTERVAL: u8 = 0xdd;
-const APP0: u8 = 0xe0;
-const APP1: u8 = 0xe1;
-const APP2: u8 = 0xe2;
-const APP14: u8 = 0xee;
-const COMMENT: u8 = 0xfe;
-
-const SIGNATURE: &[u8] = b"\xff\xd8";
 const EXIF_PREFIX: &[u8] = b"Exif\0\0";
-const MARKER_BYTES: usize = 2;
-const LENGTH_BYTES: usize = 2;
 /// The offset of the number of color components in the body of a frame segment.
 const FRAME_COMPONENTS_OFFSET: usize = 5;
 
@@ -107,29 +89,6 @@ pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
     JpegStream::extract(file).filter(|stream| stream.had_end_marker).map(|stream| stream.bytes)
 }
 
-struct Segment<'a> {
-    marker: u8,
-    body: &'a [u8],
-    /// The whole segment, including its marker and length.
-    encoded: &'a [u8],
-}
-
-impl Segment<'_> {
-    /// Parses the segment at the start of `data`. Returns `None` if there is no complete segment.
-    fn parse(data: &[u8]) -> Option<Segment<'_>> {
-        let &[_, marker, length_high, length_low, ..] = data else { return None };
-        // The declared length covers the length field and the body.
-        let declared_length = usize::from(u16::from_be_bytes([length_high, length_low]));
-        let encoded = data.get(..MARKER_BYTES + declared_length)?;
-        let body = encoded.get(MARKER_BYTES + LENGTH_BYTES..)?;
-        Some(Segment { marker, body, encoded })
-    }
-}
-
-fn skip_stray_bytes(data: &[u8]) -> &[u8] {
-    &data[next_marker_offset(data)..]
-}
-
 /// Appends an EXIF segment with only the orientation of `exif`, unless the image is upright.
 fn push_orientation_segment(output: &mut Vec<u8>, exif: &[u8]) {
     let Some(orientation) = orientation_only(exif) else { return };
@@ -148,12 +107,6 @@ fn is_metadata(marker: u8) -> bool {
 fn may_follow_scan(marker: u8) -> bool {
     let is_table = matches!(marker, HUFFMAN_TABLES | ARITHMETIC_TABLES | QUANTIZATION_TABLES);
     is_table || is_metadata(marker) || matches!(marker, START_OF_SCAN | NUMBER_OF_LINES | RESTART_INTERVAL)
-}
-
-/// Returns the offset of the next marker, or the length of `data` if there is none. Skips the restart markers (0xd0 to
-/// 0xd7), which are part of a scan.
-fn next_marker_offset(data: &[u8]) -> usize {
-    data.windows(2).position(|pair| matches!(pair, [0xff, 0xc0..=0xcf | 0xd8..=0xfe])).unwrap_or(data.len())
 }
 
 /// Whether to copy a segment. Metadata is needed only if it determines the color space or the default Huffman tables.

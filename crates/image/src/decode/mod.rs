@@ -3,6 +3,8 @@
 //! A *sample* is the value of one channel of one pixel. `probed` is what [`crate::probe`] read from the file's header.
 //! Each decoder parses that header again, and must agree on the size before the samples are allocated.
 
+mod jpeg;
+
 use std::borrow::Cow;
 use std::io::Cursor;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -11,11 +13,8 @@ use image::codecs::webp::WebPDecoder;
 use image::metadata::Orientation;
 use image::{DynamicImage, ImageBuffer, ImageDecoder, Pixel};
 use png::{BitDepth, ColorType, Info, Transformations};
-use zune_jpeg::errors::DecodeErrors;
-use zune_jpeg::zune_core::bytestream::ZCursor;
-use zune_jpeg::zune_core::colorspace::ColorSpace;
-use zune_jpeg::zune_core::options::DecoderOptions;
 
+use self::jpeg::decode_jpeg;
 use crate::buffer_pool::BufferPool;
 use crate::error::ImageError;
 use crate::file_format::ImageFileFormat;
@@ -158,40 +157,6 @@ fn decode_png(
     let exif = PngChunkIter::new(file).find(|chunk| chunk.kind == *b"eXIf" && chunk.has_valid_crc());
     let orientation = exif.map_or(Orientation::NoTransforms, |chunk| parse_orientation(chunk.data));
     Ok((DecodedImage { info, samples, is_reoriented: false }, orientation))
-}
-
-fn decode_jpeg(
-    file: &[u8],
-    probed: &ImageInfo,
-    limits: &ImageSizeLimits,
-    pool: &mut BufferPool,
-) -> Result<(DecodedImage, Orientation), ImageError> {
-    let is_gray = probed.channels == 1;
-    let color_space = if is_gray { ColorSpace::Luma } else { ColorSpace::RGB };
-    let color_type = if is_gray { ColorType::Grayscale } else { ColorType::Rgb };
-    let max_side = limits.side as usize;
-    // Without strict mode, the decoder silently fills corrupt regions with gray.
-    let options = DecoderOptions::default().set_strict_mode(true).set_max_width(max_side).set_max_height(max_side);
-    let options = options.jpeg_set_out_colorspace(color_space);
-    let mut decoder = zune_jpeg::JpegDecoder::new_with_options(ZCursor::new(file), options);
-    decoder.decode_headers().map_err(jpeg_error)?;
-
-    let mut info = Info::with_size(probed.width, probed.height);
-    info.color_type = color_type;
-    let expected_len = probed.width as usize * probed.height as usize * info.bytes_per_pixel();
-    if decoder.output_buffer_size() != Some(expected_len) {
-        return Err(corruption_error(ImageFileFormat::Jpeg, &"inconsistent header"));
-    }
-    info.icc_profile = compatible_profile(decoder.icc_profile().map(Cow::Owned), color_type);
-    let orientation = decoder.exif().map_or(Orientation::NoTransforms, |exif| parse_orientation(exif));
-    let mut samples = pool.take_zeroed(expected_len);
-    decoder.decode_into(&mut samples).map_err(jpeg_error)?;
-    Ok((DecodedImage { info, samples, is_reoriented: false }, orientation))
-}
-
-fn jpeg_error(error: DecodeErrors) -> ImageError {
-    let reason = error.to_string().replace("[strict-mode]: ", "");
-    corruption_error(ImageFileFormat::Jpeg, &reason.trim_matches('"'))
 }
 
 fn decode_webp(
