@@ -7,6 +7,7 @@
 
 pub(crate) const BASELINE_FRAME: u8 = 0xc0;
 pub(crate) const EXTENDED_SEQUENTIAL_FRAME: u8 = 0xc1;
+pub(crate) const PROGRESSIVE_FRAME: u8 = 0xc2;
 pub(crate) const HUFFMAN_TABLES: u8 = 0xc4;
 pub(crate) const ARITHMETIC_TABLES: u8 = 0xcc;
 pub(crate) const END_OF_IMAGE: u8 = 0xd9;
@@ -21,7 +22,8 @@ pub(crate) const APP14: u8 = 0xee;
 pub(crate) const COMMENT: u8 = 0xfe;
 
 pub(crate) const SIGNATURE: &[u8] = b"\xff\xd8";
-pub(crate) const MARKER_BYTES: usize = 2;
+pub(crate) const END_MARKER: &[u8] = &[0xff, END_OF_IMAGE];
+const MARKER_BYTES: usize = 2;
 pub(crate) const LENGTH_BYTES: usize = 2;
 
 pub(crate) struct Segment<'a> {
@@ -35,10 +37,10 @@ impl Segment<'_> {
     /// Parses the segment at the start of `data`. Returns `None` if there is no complete segment.
     pub fn parse(data: &[u8]) -> Option<Segment<'_>> {
         let &[_, marker, length_high, length_low, ..] = data else { return None };
-        // The declared length covers the length field and the body.
-        let declared_length = usize::from(u16::from_be_bytes([length_high, length_low]));
+        // The declared length covers the length field and the body. Viewers take a smaller value for an empty body.
+        let declared_length = usize::from(u16::from_be_bytes([length_high, length_low])).max(LENGTH_BYTES);
         let encoded = data.get(..MARKER_BYTES + declared_length)?;
-        let body = encoded.get(MARKER_BYTES + LENGTH_BYTES..)?;
+        let body = &encoded[MARKER_BYTES + LENGTH_BYTES..];
         Some(Segment { marker, body, encoded })
     }
 }

@@ -4,6 +4,10 @@ use std::ops::Range;
 
 use crate::error::ImageError;
 use crate::file_format::ImageFileFormat;
+use crate::jpeg::{
+    ARITHMETIC_TABLES, BASELINE_FRAME, END_MARKER, END_OF_IMAGE, EXTENDED_SEQUENTIAL_FRAME, HUFFMAN_TABLES,
+    PROGRESSIVE_FRAME, SIGNATURE, START_OF_SCAN, Segment, skip_stray_bytes,
+};
 use crate::limits::ImageSizeLimits;
 use crate::png::{PngChunk, PngChunkIter};
 
@@ -13,24 +17,6 @@ const RGB: u8 = 2;
 const PALETTE: u8 = 3;
 const GRAY_ALPHA: u8 = 4;
 const RGB_ALPHA: u8 = 6;
-
-// JPEG markers. A marker follows the byte 0xff, and gives the type of the segment that starts there.
-const TEMPORARY: u8 = 0x01;
-const BASELINE_FRAME: u8 = 0xc0;
-const EXTENDED_SEQUENTIAL_FRAME: u8 = 0xc1;
-const PROGRESSIVE_FRAME: u8 = 0xc2;
-const HUFFMAN_TABLES: u8 = 0xc4;
-const RESERVED: u8 = 0xc8;
-const ARITHMETIC_TABLES: u8 = 0xcc;
-const LAST_FRAME_TYPE: u8 = 0xcf;
-const FIRST_RESTART: u8 = 0xd0;
-const LAST_RESTART: u8 = 0xd7;
-const START_OF_IMAGE: u8 = 0xd8;
-const END_OF_IMAGE: u8 = 0xd9;
-const START_OF_SCAN: u8 = 0xda;
-
-/// The size of a JPEG marker, including the preceding 0xff.
-const MARKER_BYTES: usize = 2;
 
 const TRUNCATED_JPEG: ImageError = ImageError::Truncated { format: ImageFileFormat::Jpeg };
 
@@ -62,7 +48,8 @@ impl ImageInfo {
     }
 }
 
-/// Parses an image header, and checks that the dimensions are within `limits` and that the file is not truncated.
+/// Parses an image header, and checks that the dimensions are within `limits`. Also rejects a truncated PNG or WebP.
+/// Whether a JPEG is complete shows only in decoding, because some cameras omit the end marker.
 ///
 /// # Errors
 /// [`ImageError::NotAnImage`], [`ImageError::NotDecoded`], [`ImageError::UnusualJpeg`], [`ImageError::Truncated`],
@@ -80,15 +67,14 @@ pub fn probe(file: &[u8], limits: &ImageSizeLimits) -> Result<ImageInfo, ImageEr
 /// should be warned in case a better copy exists. Corruption is not detectable in every format.
 pub fn detect_corruption(file: &[u8]) -> Option<ImageError> {
     let format = ImageFileFormat::detect(file)?;
+    let unlimited = ImageSizeLimits { pixels: u64::MAX, side: u32::MAX, ..ImageSizeLimits::default() };
     let result = match format {
         ImageFileFormat::Heic | ImageFileFormat::Avif | ImageFileFormat::Cr3 => check_boxes(file, format),
         // A JPEG XL file starts with a zero if it has boxes. Otherwise it is a bare codestream, which cannot be checked.
         ImageFileFormat::JpegXl if file[0] == 0 => check_boxes(file, format),
         ImageFileFormat::Bmp => check_bmp(file),
-        _ => {
-            let unlimited = ImageSizeLimits { pixels: u64::MAX, side: u32::MAX, ..ImageSizeLimits::default() };
-            probe(file, &unlimited).map(|_| ())
-        }
+        ImageFileFormat::Jpeg => check_jpeg(file, &unlimited),
+        _ => probe(file, &unlimited).map(|_| ()),
     };
     match result {
         Err(error @ (ImageError::Truncated { .. } | ImageError::Damaged { .. })) => Some(error),
@@ -120,6 +106,15 @@ fn check_boxes(file: &[u8], format: ImageFileFormat) -> Result<(), ImageError> {
         rest = rest.get(length..).ok_or(ImageError::Truncated { format })?;
     }
     Ok(())
+}
+
+/// Checks that a JPEG has a valid header and an end marker.
+fn check_jpeg(file: &[u8], limits: &ImageSizeLimits) -> Result<(), ImageError> {
+    probe_jpeg(file, limits)?;
+    let scans = JpegHeader::parse(file)?.after_first_scan;
+    // Compressed pixel data escapes each 0xff with a following 0x00, so this pair can only be the end marker.
+    let has_end_marker = scans.windows(END_MARKER.len()).rev().any(|pair| pair == END_MARKER);
+    if has_end_marker { Ok(()) } else { Err(TRUNCATED_JPEG) }
 }
 
 /// Checks that a bitmap is at least as long as its header declares.
@@ -192,99 +187,57 @@ fn parse_png_header(header: &PngChunk<'_>) -> Result<ImageInfo, ImageError> {
     })
 }
 
-/// The contents of a JPEG's frame header.
-struct JpegFrame {
-    info: ImageInfo,
-    /// The number of color components in the file, e.g. 4 for CMYK.
-    components: u8,
+/// The segments that describe a JPEG's pixel data.
+struct JpegHeader<'a> {
+    frame: Segment<'a>,
+    first_scan: Segment<'a>,
+    /// The rest of the file, which starts with the pixel data.
+    after_first_scan: &'a [u8],
 }
 
-/// Reads a JPEG's segments up to the first scan, where the pixel data starts.
-fn probe_jpeg(file: &[u8], limits: &ImageSizeLimits) -> Result<ImageInfo, ImageError> {
-    const LENGTH_BYTES: usize = 2;
-
-    // Start after the file's signature, which is the start-of-image marker.
-    let mut reader = JpegReader { file, offset: MARKER_BYTES, has_skipped_stray_byte: false };
-    let mut frame = None;
-    loop {
-        let marker = reader.read_marker()?;
-        // These markers have neither a length nor a body.
-        if matches!(marker, TEMPORARY | FIRST_RESTART..=LAST_RESTART | START_OF_IMAGE) {
-            continue;
-        }
-
-        let rest = file.get(reader.offset..).unwrap_or_default();
-        let (length_field, body) = rest.split_first_chunk::<LENGTH_BYTES>().ok_or(TRUNCATED_JPEG)?;
-        if is_frame_marker(marker) && frame.is_none() {
-            frame = Some(parse_jpeg_frame(marker, body, limits)?);
-        } else if marker == START_OF_SCAN {
-            let frame =
-                frame.ok_or_else(|| corruption_error(ImageFileFormat::Jpeg, "scan precedes the frame header"))?;
-            check_first_scan(rest, &frame)?;
-            return Ok(frame.info);
-        } else if marker == END_OF_IMAGE {
-            // The image ends before it has any pixel data.
-            return Err(TRUNCATED_JPEG);
-        }
-
-        // A segment's length includes the length field itself.
-        let length = usize::from(u16::from_be_bytes(*length_field));
-        if length < LENGTH_BYTES {
-            return Err(corruption_error(ImageFileFormat::Jpeg, "invalid segment length"));
-        }
-        reader.offset += length;
-    }
-}
-
-/// A position in a JPEG file.
-struct JpegReader<'a> {
-    file: &'a [u8],
-    offset: usize,
-    has_skipped_stray_byte: bool,
-}
-
-impl JpegReader<'_> {
-    /// Advances past the next marker, and returns that marker.
-    fn read_marker(&mut self) -> Result<u8, ImageError> {
+impl JpegHeader<'_> {
+    fn parse(file: &[u8]) -> Result<JpegHeader<'_>, ImageError> {
+        let mut rest = &file[SIGNATURE.len()..];
+        let mut frame = None;
         loop {
-            let next_bytes = self.file.get(self.offset..self.offset + MARKER_BYTES).ok_or(TRUNCATED_JPEG)?;
-            match *next_bytes {
-                // Any number of 0xff bytes may precede a marker as padding.
-                [0xff, 0xff] => self.offset += 1,
-                [0xff, marker] => {
-                    self.offset += MARKER_BYTES;
-                    return Ok(marker);
+            rest = skip_stray_bytes(rest);
+            let segment = Segment::parse(rest).ok_or(TRUNCATED_JPEG)?;
+            rest = &rest[segment.encoded.len()..];
+            match segment.marker {
+                END_OF_IMAGE => return Err(TRUNCATED_JPEG),
+                START_OF_SCAN => {
+                    let Some(frame) = frame else {
+                        return Err(corruption_error(ImageFileFormat::Jpeg, "scan precedes the frame header"));
+                    };
+                    return Ok(JpegHeader { frame, first_scan: segment, after_first_scan: rest });
                 }
-                _ => self.skip_stray_byte()?,
+                marker if is_frame_marker(marker) && frame.is_none() => frame = Some(segment),
+                _ => {}
             }
         }
-    }
-
-    /// Skips a byte between segments. Viewers skip any number of such bytes, but this crate's decoder skips only one,
-    /// so a second one is an error.
-    fn skip_stray_byte(&mut self) -> Result<(), ImageError> {
-        if self.has_skipped_stray_byte {
-            return Err(ImageError::UnusualJpeg);
-        }
-        self.has_skipped_stray_byte = true;
-        self.offset += 1;
-        Ok(())
     }
 }
 
 /// The markers of frame headers form one range, in which three values have other uses.
 fn is_frame_marker(marker: u8) -> bool {
+    const RESERVED: u8 = 0xc8;
+    const LAST_FRAME_TYPE: u8 = 0xcf;
     let has_other_use = matches!(marker, HUFFMAN_TABLES | RESERVED | ARITHMETIC_TABLES);
     matches!(marker, BASELINE_FRAME..=LAST_FRAME_TYPE) && !has_other_use
 }
 
-fn parse_jpeg_frame(marker: u8, body: &[u8], limits: &ImageSizeLimits) -> Result<JpegFrame, ImageError> {
-    let (fields, rest) = body.split_first_chunk().ok_or(TRUNCATED_JPEG)?;
+fn probe_jpeg(file: &[u8], limits: &ImageSizeLimits) -> Result<ImageInfo, ImageError> {
+    let JpegHeader { frame, first_scan, .. } = JpegHeader::parse(file)?;
+    let (fields, rest) = frame.body.split_first_chunk().ok_or(TRUNCATED_JPEG)?;
     let [bit_depth, height_high, height_low, width_high, width_low, components] = *fields;
     let (triples, _) = rest.as_chunks::<3>();
     let component_specs = triples.get(..usize::from(components)).ok_or(TRUNCATED_JPEG)?;
 
-    let has_supported_coding = matches!(marker, BASELINE_FRAME | EXTENDED_SEQUENTIAL_FRAME | PROGRESSIVE_FRAME);
+    let is_progressive = frame.marker == PROGRESSIVE_FRAME;
+    let is_sequential = matches!(frame.marker, BASELINE_FRAME | EXTENDED_SEQUENTIAL_FRAME);
+    // A sequential image with a separate scan per component needs more memory than `estimate_memory` allows for.
+    let has_separate_scans = first_scan.body.first().is_some_and(|scanned| (1..components).contains(scanned));
+    let has_supported_coding = is_progressive || (is_sequential && !has_separate_scans);
     if !has_supported_coding || bit_depth != 8 || !has_supported_sampling(component_specs) {
         return Err(ImageError::UnusualJpeg);
     }
@@ -295,25 +248,11 @@ fn parse_jpeg_frame(marker: u8, body: &[u8], limits: &ImageSizeLimits) -> Result
         channels: if components == 1 { 1 } else { 3 },
         bit_depth,
         palette: false,
-        interlaced: marker == PROGRESSIVE_FRAME,
+        interlaced: is_progressive,
         animated: false,
     };
     check_dimensions(&info, limits)?;
-    Ok(JpegFrame { info, components })
-}
-
-/// Checks that the first scan is supported and that the image has an end. `rest` is the file after the scan's marker.
-fn check_first_scan(rest: &[u8], frame: &JpegFrame) -> Result<(), ImageError> {
-    const COMPONENTS_OFFSET: usize = 2;
-    // The decoder mixes up components in non-progressive images that have a separate scan per component.
-    let has_separate_scans = rest.get(COMPONENTS_OFFSET).is_some_and(|&components| components < frame.components);
-    let is_progressive = frame.info.interlaced;
-    if has_separate_scans && !is_progressive {
-        return Err(ImageError::UnusualJpeg);
-    }
-    // Compressed pixel data escapes each 0xff with a following 0x00, so this pair can only be the end marker.
-    let has_end_marker = rest.windows(2).rev().any(|pair| pair == [0xff, END_OF_IMAGE]);
-    if has_end_marker { Ok(()) } else { Err(TRUNCATED_JPEG) }
+    Ok(info)
 }
 
 /// Returns whether the decoder handles this chroma subsampling correctly. Each component has three bytes: its ID, its

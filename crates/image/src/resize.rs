@@ -6,11 +6,9 @@ use image::{ExtendedColorType, ImageEncoder};
 use serde::{Deserialize, Serialize};
 
 use crate::buffer_pool::BufferPool;
-use crate::decode::decode_unoriented;
+use crate::decode::{decode_unoriented, swaps_axes};
 use crate::error::ImageError;
-use crate::file_format::ImageFileFormat;
 use crate::limits::ImageSizeLimits;
-use crate::metadata::jpeg::JpegStream;
 use crate::probe_header::{ImageInfo, probe};
 use crate::raster::Raster;
 
@@ -83,13 +81,10 @@ pub(crate) fn decode_still(file: &[u8], limits: &ImageSizeLimits) -> Result<Opti
     }
 }
 
-/// A PNG, JPEG or WebP file whose header is within the limits. Like a browser, and unlike [`probe`], it tolerates stray
-/// bytes and a missing end marker in a JPEG.
+/// A PNG, JPEG or WebP file whose header is within the limits.
 #[derive(Debug)]
 pub struct EncodedPhoto<'a> {
     file: &'a [u8],
-    /// For a JPEG, a well-formed copy that is decoded instead of `file`.
-    repaired_jpeg: Option<JpegStream>,
     limits: &'a ImageSizeLimits,
     info: ImageInfo,
 }
@@ -100,11 +95,8 @@ impl<'a> EncodedPhoto<'a> {
     /// # Errors
     /// See [`probe`].
     pub fn parse(file: &'a [u8], limits: &'a ImageSizeLimits) -> Result<EncodedPhoto<'a>, ImageError> {
-        let is_jpeg = ImageFileFormat::detect(file) == Some(ImageFileFormat::Jpeg);
-        let repaired_jpeg = if is_jpeg { JpegStream::extract(file) } else { None };
-        let bytes = repaired_jpeg.as_ref().map_or(file, |jpeg| &jpeg.bytes);
-        let info = probe(bytes, limits)?;
-        Ok(EncodedPhoto { file, repaired_jpeg, limits, info })
+        let info = probe(file, limits)?;
+        Ok(EncodedPhoto { file, limits, info })
     }
 
     /// The properties in the header.
@@ -117,16 +109,9 @@ impl<'a> EncodedPhoto<'a> {
     /// # Errors
     /// Fails if the image is corrupt or truncated.
     pub fn decode(self) -> Result<DownscaledImage, ImageError> {
-        let EncodedPhoto { file, repaired_jpeg, limits, info } = self;
-        let bytes = repaired_jpeg.as_ref().map_or(file, |jpeg| &jpeg.bytes);
-        let lacks_end_marker = repaired_jpeg.as_ref().is_some_and(|jpeg| !jpeg.had_end_marker);
+        let EncodedPhoto { file, limits, info } = self;
         let mut no_pooling = BufferPool::new(0);
-        let (decoded, orientation) = match decode_unoriented(bytes, &info, limits, &mut no_pooling) {
-            Ok(unoriented) => unoriented,
-            // A JPEG that has no end marker and also fails to decode was most likely cut short.
-            Err(_) if lacks_end_marker => return Err(ImageError::Truncated { format: info.format }),
-            Err(error) => return Err(error),
-        };
+        let (decoded, orientation) = decode_unoriented(file, &info, limits, &mut no_pooling)?;
 
         let mut decoded = decoded.into_8_bit();
         let icc_profile = decoded.info.icc_profile.take().map(|profile| profile.into_owned());
@@ -135,8 +120,7 @@ impl<'a> EncodedPhoto<'a> {
         let target_size = screen_size(full_size);
         let raster = if target_size == full_size { full } else { full.crop_and_shrink(full_size, target_size) };
 
-        // The EXIF orientations 5 to 8 include a quarter turn, which swaps the width and the height.
-        let is_transposed = orientation.to_exif() >= 5;
+        let is_transposed = swaps_axes(orientation);
         Ok(DownscaledImage {
             raster: raster.orient(orientation),
             icc_profile,

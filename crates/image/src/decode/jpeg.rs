@@ -1,4 +1,5 @@
-//! Decodes a JPEG.
+//! Decodes a JPEG. Like a browser, this tolerates stray bytes and a missing end marker. Unlike a browser, it rejects a
+//! file that lacks pixels, instead of inventing them.
 
 use std::borrow::Cow;
 
@@ -9,14 +10,54 @@ use zune_jpeg::zune_core::bytestream::ZCursor;
 use zune_jpeg::zune_core::colorspace::ColorSpace;
 use zune_jpeg::zune_core::options::DecoderOptions;
 
-use super::{DecodedImage, compatible_profile, corruption_error, parse_orientation};
+use super::{DecodedImage, compatible_profile, corruption_error};
 use crate::buffer_pool::BufferPool;
 use crate::error::ImageError;
 use crate::file_format::ImageFileFormat;
+use crate::jpeg::END_MARKER;
 use crate::limits::ImageSizeLimits;
+use crate::metadata::jpeg::JpegStream;
+use crate::metadata::parse_orientation;
 use crate::probe_header::ImageInfo;
 
+const TRUNCATED: ImageError = ImageError::Truncated { format: ImageFileFormat::Jpeg };
+
+/// How many zeros at the end of a file count as pixel data.
+const MAX_FINAL_ZEROS: usize = 4;
+/// Makes the decoder fail if it needs more data after the last scan. The bits are all 1, which is never a valid Huffman
+/// code. A zero follows each 0xff byte to distinguish it from a marker.
+const INVALID_CODES: &[u8] = b"\xff\0\xff\0\xff\0\xff\0\xff\0\xff\0\xff\0\xff\0";
+
 pub(super) fn decode_jpeg(
+    file: &[u8],
+    probed: &ImageInfo,
+    limits: &ImageSizeLimits,
+    pool: &mut BufferPool,
+) -> Result<(DecodedImage, Orientation), ImageError> {
+    let JpegStream { mut bytes, had_end_marker, lacks_scans } = JpegStream::extract(file).ok_or(TRUNCATED)?;
+    if !had_end_marker {
+        if lacks_scans {
+            return Err(TRUNCATED);
+        }
+        // An interrupted copy can leave zeros in place of the rest of the file, and zeros are valid Huffman codes.
+        let zeros = bytes.iter().rev().take_while(|&&byte| byte == 0).count();
+        let excess_zeros = zeros.saturating_sub(MAX_FINAL_ZEROS);
+        bytes.truncate(bytes.len() - excess_zeros);
+    }
+    // The decoder reports an early end marker only in a sequential image.
+    if probed.interlaced {
+        bytes.extend_from_slice(INVALID_CODES);
+    }
+    bytes.extend_from_slice(END_MARKER);
+
+    match decode_well_formed(&bytes, probed, limits, pool) {
+        // A JPEG that has no end marker and also fails to decode was most likely cut short.
+        Err(_) if !had_end_marker => Err(TRUNCATED),
+        result => result,
+    }
+}
+
+fn decode_well_formed(
     file: &[u8],
     probed: &ImageInfo,
     limits: &ImageSizeLimits,

@@ -1,4 +1,5 @@
 //! Decodes images into samples using third-party decoders. See the [`crate`] documentation for the conversion rules.
+//! Labels, links, previews and covers all get their pixels from [`decode_unoriented`].
 //!
 //! A *sample* is the value of one channel of one pixel. `probed` is what [`crate::probe`] read from the file's header.
 //! Each decoder parses that header again, and must agree on the size before the samples are allocated.
@@ -19,6 +20,7 @@ use crate::buffer_pool::BufferPool;
 use crate::error::ImageError;
 use crate::file_format::ImageFileFormat;
 use crate::limits::ImageSizeLimits;
+use crate::metadata::{parse_orientation, strip_metadata};
 use crate::png::PngChunkIter;
 use crate::probe_header::ImageInfo;
 
@@ -67,12 +69,12 @@ pub(crate) fn estimate_memory(probed: &ImageInfo, file_bytes: usize) -> u64 {
     let decoder_bytes = match probed.format {
         // The decoder buffers at most two rows, at up to 8 bytes per pixel.
         ImageFileFormat::Png => u64::from(probed.width) * 16,
-        // Progressive decoding buffers all coefficients, 16 bits each.
-        ImageFileFormat::Jpeg if probed.interlaced => pixels * 2 * u64::from(probed.channels),
-        // Sequential decoding buffers only a strip of rows.
-        ImageFileFormat::Jpeg => u64::from(probed.width) * 256,
-        // For WebP, allow for an RGBA frame and two copies of the file.
-        _ => pixels * 4 + 2 * file_bytes as u64,
+        // Progressive decoding buffers a copy of the file, and all coefficients at 16 bits each.
+        ImageFileFormat::Jpeg if probed.interlaced => file_bytes as u64 + pixels * 2 * u64::from(probed.channels),
+        // Sequential decoding buffers a copy of the file, and a strip of rows.
+        ImageFileFormat::Jpeg => file_bytes as u64 + u64::from(probed.width) * 256,
+        // For WebP, allow for an RGBA frame and three copies of the file.
+        _ => pixels * 4 + 3 * file_bytes as u64,
     };
     buffer_bytes + decoder_bytes + FIXED_OVERHEAD_BYTES
 }
@@ -166,6 +168,9 @@ fn decode_webp(
     pool: &mut BufferPool,
 ) -> Result<(DecodedImage, Orientation), ImageError> {
     let to_error = |error: image::ImageError| corruption_error(ImageFileFormat::WebP, &error);
+    // The decoder rejects a header flag whose chunk is absent, which viewers ignore. Stripping corrects the flags.
+    let stripped = strip_metadata(file);
+    let file = stripped.as_deref().unwrap_or(file);
     let mut decoder = WebPDecoder::new(Cursor::new(file)).map_err(to_error)?;
     let mut decoder_limits = image::Limits::no_limits();
     decoder_limits.max_image_width = Some(limits.side);
@@ -207,11 +212,9 @@ fn compatible_profile(profile: Option<Cow<'_, [u8]>>, color_type: ColorType) -> 
     Some(Cow::Owned(profile.into_owned()))
 }
 
-/// Parses the orientation from EXIF data. The `Exif\0\0` prefix belongs only in JPEG files, but some programs also
-/// write it in other formats.
-pub(crate) fn parse_orientation(exif: &[u8]) -> Orientation {
-    let exif = exif.strip_prefix(b"Exif\0\0").unwrap_or(exif);
-    Orientation::from_exif_chunk(exif).unwrap_or(Orientation::NoTransforms)
+/// The EXIF orientations 5 to 8 include a quarter turn, which swaps the width and the height.
+pub(crate) fn swaps_axes(orientation: Orientation) -> bool {
+    orientation.to_exif() >= 5
 }
 
 fn apply_orientation(decoded: DecodedImage, orientation: Orientation) -> DecodedImage {
@@ -239,6 +242,11 @@ fn apply_orientation(decoded: DecodedImage, orientation: Orientation) -> Decoded
     };
 
     dynamic_image.apply_orientation(orientation);
+    if swaps_axes(orientation)
+        && let Some(density) = &mut info.pixel_dims
+    {
+        std::mem::swap(&mut density.xppu, &mut density.yppu);
+    }
     info.width = dynamic_image.width();
     info.height = dynamic_image.height();
 

@@ -2,22 +2,28 @@
 
 use super::orientation_only;
 use crate::jpeg::{
-    APP0, APP1, APP2, APP14, ARITHMETIC_TABLES, BASELINE_FRAME, COMMENT, END_OF_IMAGE, EXTENDED_SEQUENTIAL_FRAME,
-    HUFFMAN_TABLES, LENGTH_BYTES, NUMBER_OF_LINES, QUANTIZATION_TABLES, RESTART_INTERVAL, SIGNATURE, START_OF_SCAN,
-    Segment, next_marker_offset, skip_stray_bytes,
+    APP0, APP1, APP2, APP14, ARITHMETIC_TABLES, BASELINE_FRAME, COMMENT, END_MARKER, EXTENDED_SEQUENTIAL_FRAME,
+    HUFFMAN_TABLES, LENGTH_BYTES, NUMBER_OF_LINES, PROGRESSIVE_FRAME, QUANTIZATION_TABLES, RESTART_INTERVAL, SIGNATURE,
+    START_OF_SCAN, Segment, next_marker_offset, skip_stray_bytes,
 };
 
 const EXIF_PREFIX: &[u8] = b"Exif\0\0";
 /// The offset of the number of color components in the body of a frame segment.
 const FRAME_COMPONENTS_OFFSET: usize = 5;
 
-/// A well-formed JPEG without metadata, stray bytes or trailing data.
+/// Each block of 8 × 8 samples is stored as this many *coefficients*.
+const BLOCK_COEFFICIENTS: usize = 64;
+
+/// A JPEG without metadata, stray bytes or trailing data.
 #[derive(Debug)]
 pub(crate) struct JpegStream {
+    /// The file up to the end of its last scan, so without an end marker.
     pub bytes: Vec<u8>,
     /// Whether the original file had its end marker. Without it, only decoding can tell whether the image is complete,
     /// and the last scan may include trailing data.
     pub had_end_marker: bool,
+    /// Whether the image is progressive, and its scans do not deliver every bit of every coefficient.
+    pub lacks_scans: bool,
 }
 
 impl JpegStream {
@@ -26,13 +32,15 @@ impl JpegStream {
         let mut bytes = Vec::with_capacity(file.len());
         bytes.extend_from_slice(SIGNATURE);
         let mut rest = skip_stray_bytes(file.get(SIGNATURE.len()..)?);
-        let mut has_scan = false;
+        let mut last_scan_end = None;
         let mut has_exif = false;
         // This stays `None` for a progressive image.
         let mut sequential_component_count = None;
+        // This stays 0 for a sequential image.
+        let mut unfinished_coefficients = 0;
 
         while let Some(Segment { marker, body, encoded }) = Segment::parse(rest) {
-            let has_image_ended = has_scan && !may_follow_scan(marker);
+            let has_image_ended = last_scan_end.is_some() && !may_follow_scan(marker);
             if has_image_ended {
                 break;
             }
@@ -46,47 +54,57 @@ impl JpegStream {
                 bytes.extend_from_slice(encoded);
             }
 
-            if matches!(marker, BASELINE_FRAME | EXTENDED_SEQUENTIAL_FRAME) {
-                sequential_component_count = body.get(FRAME_COMPONENTS_OFFSET);
-            }
-            if marker == START_OF_SCAN {
-                has_scan = true;
-                let (entropy_coded, after) = rest.split_at(next_marker_offset(rest));
-                bytes.extend_from_slice(entropy_coded);
-                rest = after;
-                // A sequential image is complete after a scan that has all of its components. The first byte of a
-                // scan's body is its number of components.
-                let scan_component_count = body.first();
-                if scan_component_count == sequential_component_count {
-                    break;
+            match marker {
+                BASELINE_FRAME | EXTENDED_SEQUENTIAL_FRAME => {
+                    sequential_component_count = body.get(FRAME_COMPONENTS_OFFSET);
                 }
+                PROGRESSIVE_FRAME => {
+                    let component_count = usize::from(*body.get(FRAME_COMPONENTS_OFFSET)?);
+                    unfinished_coefficients = component_count * BLOCK_COEFFICIENTS;
+                }
+                START_OF_SCAN => {
+                    let (entropy_coded, after) = rest.split_at(next_marker_offset(rest));
+                    bytes.extend_from_slice(entropy_coded);
+                    rest = after;
+                    last_scan_end = Some(bytes.len());
+                    unfinished_coefficients = unfinished_coefficients.saturating_sub(finished_coefficients(body));
+                    // A sequential image is complete after a scan that has all of its components. The first byte of a
+                    // scan's body is its number of components.
+                    let scan_component_count = body.first();
+                    if scan_component_count == sequential_component_count {
+                        break;
+                    }
+                }
+                _ => {}
             }
             rest = skip_stray_bytes(rest);
         }
-        if has_scan { Some(JpegStream::finish(bytes, rest)) } else { None }
+        bytes.truncate(last_scan_end?);
+        Some(JpegStream {
+            bytes,
+            had_end_marker: rest.starts_with(END_MARKER),
+            lacks_scans: unfinished_coefficients > 0,
+        })
     }
+}
 
-    /// Appends the end marker to the extracted `bytes`. `rest` is the unread part of the file.
-    fn finish(mut bytes: Vec<u8>, rest: &[u8]) -> JpegStream {
-        // Within a scan, a zero follows each 0xff byte to distinguish it from a marker.
-        const ESCAPED_FF: [u8; 2] = [0xff, 0];
-        const PADDING_BYTES: usize = 32;
-
-        let had_end_marker = rest.starts_with(&[0xff, END_OF_IMAGE]);
-        if !had_end_marker {
-            // The scan may be truncated. Pad it with bits that are all 1. That is never a valid Huffman code, so a
-            // decoder fails if it still needs data here.
-            bytes.extend(ESCAPED_FF.repeat(PADDING_BYTES));
-        }
-        bytes.extend([0xff, END_OF_IMAGE]);
-        JpegStream { bytes, had_end_marker }
-    }
+/// Returns how many coefficients get their lowest bit from a progressive scan. The scan's body starts with its number
+/// of components. It ends with its first and last coefficient, and a byte whose low nibble is its lowest bit's position.
+fn finished_coefficients(scan_body: &[u8]) -> usize {
+    let &[component_count, .., first, last, bit_positions] = scan_body else { return 0 };
+    let has_lowest_bit = bit_positions & 0x0f == 0;
+    if has_lowest_bit { usize::from(component_count) * (first..=last).len() } else { 0 }
 }
 
 /// Returns the file without metadata, or `None` if it has no scan or no end marker. Without that marker,
 /// trailing metadata cannot be told apart from the last scan.
 pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
-    JpegStream::extract(file).filter(|stream| stream.had_end_marker).map(|stream| stream.bytes)
+    let mut stream = JpegStream::extract(file)?;
+    if !stream.had_end_marker {
+        return None;
+    }
+    stream.bytes.extend_from_slice(END_MARKER);
+    Some(stream.bytes)
 }
 
 /// Appends an EXIF segment with only the orientation of `exif`, unless the image is upright.

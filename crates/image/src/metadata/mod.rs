@@ -14,7 +14,6 @@ use std::ops::Range;
 
 use image::metadata::Orientation;
 
-use crate::decode::parse_orientation;
 use crate::file_format::ImageFileFormat;
 
 /// Returns a copy of `file` without metadata. Returns `None` if the copy could still contain a location: for raw
@@ -41,6 +40,13 @@ fn strip_bitmap(file: &[u8]) -> Option<Vec<u8>> {
         Some(JPEG_COMPRESSION | PNG_COMPRESSION) => None,
         _ => Some(file.to_vec()),
     }
+}
+
+/// Parses the orientation from EXIF data. The `Exif\0\0` prefix belongs only in JPEG files, but some programs also
+/// write it in other formats.
+pub(crate) fn parse_orientation(exif: &[u8]) -> Orientation {
+    let exif = exif.strip_prefix(b"Exif\0\0").unwrap_or(exif);
+    tiff::orientation(exif).and_then(Orientation::from_exif).unwrap_or(Orientation::NoTransforms)
 }
 
 /// Returns EXIF data with only the orientation of `exif`, or `None` if the image is upright.

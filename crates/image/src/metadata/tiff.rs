@@ -25,6 +25,7 @@ const TYPE_BYTES: usize = 2;
 // Tags.
 const COMPRESSION: usize = 259;
 const PHOTOMETRIC_INTERPRETATION: usize = 262;
+const ORIENTATION: usize = 274;
 const SUB_DIRECTORIES: usize = 330;
 const DNG_VERSION: usize = 50_706;
 const STRIP_OFFSETS: usize = 273;
@@ -43,6 +44,24 @@ pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
     output.truncate(retained_end);
     zero_outside(&mut output, retained_ranges);
     if embeds_jpeg_metadata(&output) { None } else { Some(output) }
+}
+
+/// Returns the orientation in EXIF data, which has the layout of a TIFF file. The value may have any integer type, and
+/// the directory may be cut short after its entry.
+pub(super) fn orientation(exif: &[u8]) -> Option<u8> {
+    let tiff = Tiff::new(exif)?;
+    let directory_offset = tiff.first_directory_offset()?;
+    let entry_count = tiff.uint_at(directory_offset, tiff.directory_header_bytes())?;
+    let mut entry_offset = directory_offset + tiff.directory_header_bytes();
+    for _ in 0..entry_count {
+        if tiff.uint_at(entry_offset, TAG_BYTES)? == ORIENTATION {
+            let values = tiff.locate_values(entry_offset)?;
+            let value = tiff.uint_at(values.range.start, values.bytes_per_value)?;
+            return u8::try_from(value).ok();
+        }
+        entry_offset += tiff.entry_bytes();
+    }
+    None
 }
 
 /// Removes the metadata entries from each directory in `output`. Returns the byte ranges that the pages still need.

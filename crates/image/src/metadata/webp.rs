@@ -8,6 +8,7 @@ use super::orientation_only;
 const SIGNATURE: &[u8] = b"WEBP";
 
 /// Flags in the first byte of the `VP8X` chunk, which is the first chunk if present.
+const ALPHA_FLAG: u8 = 0x10;
 const EXIF_FLAG: u8 = 0x08;
 const XMP_FLAG: u8 = 0x04;
 /// The offset of those flags in the body: after the signature, and the chunk's type and length.
@@ -22,15 +23,19 @@ pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
     let (_, riff_body) = take_chunk(&mut unread_file)?;
     let mut rest = riff_body.get(SIGNATURE.len()..)?;
     let mut body = SIGNATURE.to_vec();
-    let mut orientation_exif = None;
+    let mut first_exif = None;
+    let mut may_have_alpha = false;
     while !rest.is_empty() {
         let (kind, data) = take_chunk(&mut rest)?;
         match kind {
             // The extended header, color profile, animation settings, alpha, and lossy or lossless pixels.
             b"VP8X" | b"ICCP" | b"ANIM" | b"ALPH" | b"VP8 " | b"VP8L" => push_chunk(&mut body, kind, data),
             b"ANMF" => push_chunk(&mut body, kind, &strip_frame(data)?),
-            b"EXIF" => orientation_exif = orientation_only(data),
+            b"EXIF" if first_exif.is_none() => first_exif = Some(data),
             _ => {}
+        }
+        if matches!(kind, b"ALPH" | b"VP8L" | b"ANMF") {
+            may_have_alpha = true;
         }
     }
 
@@ -39,7 +44,10 @@ pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
     if has_extended_header {
         let flags = body.get_mut(FLAGS_OFFSET)?;
         *flags &= !(EXIF_FLAG | XMP_FLAG);
-        if let Some(exif) = orientation_exif {
+        if !may_have_alpha {
+            *flags &= !ALPHA_FLAG;
+        }
+        if let Some(exif) = first_exif.and_then(orientation_only) {
             *flags |= EXIF_FLAG;
             push_chunk(&mut body, b"EXIF", &exif);
         }
