@@ -27,6 +27,7 @@ const MAX_FINAL_ZEROS: usize = 4;
 /// Makes the decoder fail if it needs more data after the last scan. The bits are all 1, which is never a valid Huffman
 /// code. A zero follows each 0xff byte to distinguish it from a marker.
 const INVALID_CODES: &[u8] = b"\xff\0\xff\0\xff\0\xff\0\xff\0\xff\0\xff\0\xff\0";
+const RESTART_MARKER: &[u8] = b"\xff\xd0";
 
 pub(super) fn decode_jpeg(
     file: &[u8],
@@ -46,6 +47,9 @@ pub(super) fn decode_jpeg(
     }
     // The decoder reports an early end marker only in a sequential image.
     if probed.interlaced {
+        bytes.extend_from_slice(INVALID_CODES);
+        // At the end of a restart interval, the decoder skips to the next marker, so the codes must also follow one.
+        bytes.extend_from_slice(RESTART_MARKER);
         bytes.extend_from_slice(INVALID_CODES);
     }
     bytes.extend_from_slice(END_MARKER);

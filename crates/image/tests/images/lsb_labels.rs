@@ -254,9 +254,9 @@ fn jpeg_orientation_is_applied_and_exif_is_stripped() {
     assert!(capacity(&file, &ImageSizeLimits::default()).unwrap().changes.contains(&"EXIF orientation is applied"));
 }
 
-/// Builds an extended-format (`VP8X`) WebP with the given chunk after the pixel data.
-fn webp_with_chunk(image: &DynamicImage, flags: u8, kind: &[u8; 4], data: &[u8]) -> Vec<u8> {
-    let plain = encode(image, ImageFormat::WebP);
+/// Converts a plain WebP to the extended format (`VP8X`), with the given chunk after the pixel data.
+pub fn webp_with_chunk(plain: &[u8], flags: u8, kind: &[u8; 4], data: &[u8]) -> Vec<u8> {
+    let image = decode(plain);
     let chunk = |kind: &[u8; 4], data: &[u8]| {
         let length = (data.len() as u32).to_le_bytes();
         [&kind[..], &length, data, &[0][..data.len() % 2]].concat()
@@ -276,7 +276,7 @@ fn png_and_webp_orientation_is_applied_with_or_without_exif_prefix() {
     for exif in [exif(6), [b"Exif\0\0", &exif(6)[..]].concat()] {
         let files = [
             insert_chunk(&encode(&image, ImageFormat::Png), b"eXIf", &exif),
-            webp_with_chunk(&image, 0x08, b"EXIF", &exif),
+            webp_with_chunk(&encode(&image, ImageFormat::WebP), 0x08, b"EXIF", &exif),
             insert_chunk(&png_16_bit, b"eXIf", &exif),
         ];
         for file in files {

@@ -16,6 +16,7 @@ mod bad_input;
 mod lsb_labels;
 mod metadata;
 mod photos;
+mod reading;
 mod seals;
 
 const FORMS: [SealedImageEncoding; 2] = [SealedImageEncoding::Compact, SealedImageEncoding::Stored];

@@ -7,7 +7,7 @@ use image::{GenericImageView, ImageDecoder, Rgb, RgbImage};
 use super::metadata::{LOCATION, contains, exif, insert_segment};
 use super::*;
 
-fn decode_photo(file: &[u8]) -> Result<DownscaledImage, ImageError> {
+pub fn decode_photo(file: &[u8]) -> Result<DownscaledImage, ImageError> {
     EncodedPhoto::parse(file, &ImageSizeLimits::default().for_photos())?.decode()
 }
 
@@ -16,12 +16,12 @@ fn noise_jpeg() -> Vec<u8> {
 }
 
 /// An image with a different color in each corner.
-fn quadrants(width: u32, height: u32) -> DynamicImage {
+pub fn quadrants(width: u32, height: u32) -> DynamicImage {
     let level = |is_high: bool| if is_high { 220 } else { 30 };
     RgbImage::from_fn(width, height, |x, y| Rgb([level(x < width / 2), level(y < height / 2), 128])).into()
 }
 
-fn assert_same_corners(actual: &DynamicImage, expected: &DynamicImage) {
+pub fn assert_same_corners(actual: &DynamicImage, expected: &DynamicImage) {
     for (column, row) in [(1, 1), (3, 1), (1, 3), (3, 3)] {
         let sample = |image: &DynamicImage| image.get_pixel(image.width() * column / 4, image.height() * row / 4).0;
         let (actual, expected) = (sample(actual), sample(expected));
