@@ -16,7 +16,8 @@
 //! | transparent color (`tRNS`) | converted to an alpha channel |
 //! | alpha | never modified; pixels with alpha below 255 carry no data |
 //! | interlaced PNG, progressive JPEG | decoded and written without interlacing |
-//! | JPEG, CMYK JPEG | converted to RGB, or to gray for a grayscale file |
+//! | JPEG | converted to RGB, or to gray for a grayscale file |
+//! | CMYK JPEG | converted to sRGB with its ICC profile, or to RGB if it has none |
 //! | arithmetic-coded, lossless or 12-bit JPEG | rejected |
 //! | EXIF orientation | applied to the pixels (JPEG, WebP and PNG) |
 //! | ICC profile | preserved if it matches the samples, as are a PNG's `gAMA`, `cHRM`, `sRGB`, `cICP` and `pHYs` |

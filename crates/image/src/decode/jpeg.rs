@@ -10,6 +10,7 @@ use zune_jpeg::zune_core::bytestream::ZCursor;
 use zune_jpeg::zune_core::colorspace::ColorSpace;
 use zune_jpeg::zune_core::options::DecoderOptions;
 
+use super::cmyk::CmykConverter;
 use super::{DecodedImage, compatible_profile, corruption_error};
 use crate::buffer_pool::BufferPool;
 use crate::error::ImageError;
@@ -77,16 +78,27 @@ fn decode_well_formed(
     let mut decoder = zune_jpeg::JpegDecoder::new_with_options(ZCursor::new(file), options);
     decoder.decode_headers().map_err(jpeg_error)?;
 
-    let mut info = Info::with_size(probed.width, probed.height);
-    info.color_type = color_type;
-    let expected_len = probed.width as usize * probed.height as usize * info.bytes_per_pixel();
+    let profile = decoder.icc_profile();
+    let has_inks = matches!(decoder.input_colorspace(), Some(ColorSpace::CMYK | ColorSpace::YCCK));
+    // Without a profile, the decoder itself converts inks to RGB, with the formula that viewers use.
+    let cmyk_converter = if has_inks { profile.as_deref().and_then(CmykConverter::new) } else { None };
+    let color_space = if cmyk_converter.is_some() { ColorSpace::CMYK } else { color_space };
+    decoder.set_options(options.jpeg_set_out_colorspace(color_space));
+
+    let expected_len = probed.width as usize * probed.height as usize * color_space.num_components();
     if decoder.output_buffer_size() != Some(expected_len) {
         return Err(corruption_error(ImageFileFormat::Jpeg, &"inconsistent header"));
     }
-    info.icc_profile = compatible_profile(decoder.icc_profile().map(Cow::Owned), color_type);
     let orientation = decoder.exif().map_or(Orientation::NoTransforms, |exif| parse_orientation(exif));
     let mut samples = pool.take_zeroed(expected_len);
     decoder.decode_into(&mut samples).map_err(jpeg_error)?;
+    if let Some(converter) = cmyk_converter {
+        converter.convert(&mut samples).map_err(|error| corruption_error(ImageFileFormat::Jpeg, &error))?;
+    }
+
+    let mut info = Info::with_size(probed.width, probed.height);
+    info.color_type = color_type;
+    info.icc_profile = compatible_profile(profile.map(Cow::Owned), color_type);
     Ok((DecodedImage { info, samples, is_reoriented: false }, orientation))
 }
 

@@ -4,6 +4,7 @@
 //! A *sample* is the value of one channel of one pixel. `probed` is what [`crate::probe`] read from the file's header.
 //! Each decoder parses that header again, and must agree on the size before the samples are allocated.
 
+mod cmyk;
 mod jpeg;
 
 use std::borrow::Cow;

@@ -12,6 +12,7 @@ use super::photos::{assert_same_corners, decode_photo, quadrants};
 use super::*;
 
 const END_MARKER: &[u8] = b"\xff\xd9";
+const CMYK_JPEG: &[u8] = include_bytes!("samples/cmyk.jpg");
 const LOSSY_WEBP: &[u8] = include_bytes!("samples/lossy.webp");
 const JPEGS: [(&str, &[u8]); 4] = [
     ("optimized", include_bytes!("samples/optimized.jpg")),
@@ -121,6 +122,39 @@ fn jpeg_that_lost_its_end_is_rejected_whatever_replaced_it() {
             }
         }
     }
+}
+
+/// Builds a CMYK profile for a printer whose inks are all gray: only cyan darkens the paper, to a lightness of 50%.
+fn gray_ink_profile() -> Vec<u8> {
+    let identity_curve: Vec<u8> = (0..=255).collect();
+    let identity_matrix = [1_u32, 0, 0, 0, 1, 0, 0, 0, 1].map(|value| (value << 16).to_be_bytes()).concat();
+    // The table has the Lab colors of the 16 combinations of no ink and full ink. Cyan is in the second half.
+    let colors = [[255, 128, 128].repeat(8), [128, 128, 128].repeat(8)].concat();
+    let table = [
+        b"mft1\0\0\0\0\x04\x03\x02\0",
+        &*identity_matrix,
+        &identity_curve.repeat(4),
+        &colors,
+        &identity_curve.repeat(3),
+    ]
+    .concat();
+
+    let mut header = [0; 128];
+    header[..4].copy_from_slice(&(144 + table.len() as u32).to_be_bytes());
+    header[8..24].copy_from_slice(b"\x02\x10\0\0prtrCMYKLab ");
+    header[36..40].copy_from_slice(b"acsp");
+    [&header[..], b"\0\0\0\x01A2B0\0\0\0\x90", &(table.len() as u32).to_be_bytes(), &table].concat()
+}
+
+#[test]
+fn cmyk_jpeg_has_the_colors_of_its_profile() {
+    let with_profile = |profile: &[u8]| insert_segment(CMYK_JPEG, 0xe2, &[b"ICC_PROFILE\0\x01\x01", profile].concat());
+    // The left half has 14% cyan, and the right half 88%. That gives lightnesses of 93% and 56%.
+    let expected = image::GrayImage::from_fn(48, 32, |x, _| image::Luma([if x < 24 { 235 } else { 135 }]));
+    let profile = gray_ink_profile();
+    assert_shows(&with_profile(&profile), &expected.into());
+    assert_shows(CMYK_JPEG, &photo());
+    assert_shows(&with_profile(&profile[..200]), &photo());
 }
 
 #[test]
