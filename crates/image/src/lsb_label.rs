@@ -5,22 +5,22 @@
 //! one bit.
 
 use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
-use png::{Compression, Encoder, EncodingError, Filter, Transformations, chunk};
+use png::{Compression, Encoder, EncodingError, Filter, chunk};
 use serde::Serialize;
 
 use crate::buffer_pool::BufferPool;
 use crate::carrier::read::SealedImageReader;
-use crate::decode::{self, DecodedImage, decode, png_decoder};
+use crate::decode::{self, DecodedImage, apply_orientation, decode, decode_unoriented};
 use crate::error::ImageError;
 use crate::file_format::ImageFileFormat;
+use crate::label_reader::LabelReader;
 use crate::limits::ImageSizeLimits;
-use crate::lsb::extract_bits;
 use crate::probe_header::{ImageInfo, probe};
 
 /// Size of the length prefix before a label's JSON.
-const LENGTH_PREFIX_BYTES: usize = 4;
+pub(crate) const LENGTH_PREFIX_BYTES: usize = 4;
 /// The alpha value of the pixels that carry data.
-const OPAQUE: u8 = 255;
+pub(crate) const OPAQUE: u8 = 255;
 
 /// Returns an upper bound on the memory that [`label()`] needs for this file, in bytes. Reads only the header, so a
 /// node can reserve the memory before allocating it.
@@ -36,6 +36,8 @@ pub fn estimate_label_memory(file: &[u8], limits: &ImageSizeLimits) -> Result<u6
 /// Embeds `label` in the least significant bits of an image, and returns the result as a PNG.
 ///
 /// `encoding` selects whether the PNG is compressed (`Compact`) or not (`Stored`). A labeled image is never encrypted.
+///
+/// If the image already has a label, all of its low bits are replaced first, so that no earlier name remains.
 ///
 /// A 16-bit sample carries its bit in the high byte, which survives a reduction to 8 bits.
 ///
@@ -84,7 +86,11 @@ pub fn label(
         limits.check_labeled(header.decoded_bytes())?;
     }
 
-    let mut decoded = decode(file, &header, limits, pool)?;
+    let (mut unoriented, orientation) = decode_unoriented(file, &header, limits, pool)?;
+    if LabelReader::from_decoded(&unoriented).has_label_prefix() {
+        erase_low_bits(&mut unoriented);
+    }
+    let mut decoded = apply_orientation(unoriented, orientation);
     embed(&mut decoded, &json)?;
     let output =
         encode_png(&decoded, encoding, pool).map_err(|error| decode::corruption_error(header.format, &error))?;
@@ -129,48 +135,30 @@ fn encode_png(
     Ok(file)
 }
 
-/// Reads the label from a PNG, decoding only the rows that contain it.
+/// Reads the label from a labeled PNG, or from a copy with the same colors as PNG or lossless WebP.
 ///
 /// # Errors
 /// Same as [`probe`], plus [`ImageError::NoLabel`] if there is no valid label.
-pub fn read_label(png: &[u8], limits: &ImageSizeLimits) -> Result<ImageLabel, ImageError> {
-    limits.check_labeled(png.len() as u64)?;
-    let format = ImageFileFormat::detect(png).ok_or_else(|| ImageError::unrecognized_format(png))?;
-    if format != ImageFileFormat::Png {
+pub fn read_label(file: &[u8], limits: &ImageSizeLimits) -> Result<ImageLabel, ImageError> {
+    limits.check_labeled(file.len() as u64)?;
+    let format = ImageFileFormat::detect(file).ok_or_else(|| ImageError::unrecognized_format(file))?;
+    if !matches!(format, ImageFileFormat::Png | ImageFileFormat::WebP) {
         return Err(ImageError::NoLabel);
     }
-    let header = probe(png, limits)?;
-    let mut reader = PngSampleReader::new(png, &header, limits)?;
-
-    let mut length_prefix = [0; LENGTH_PREFIX_BYTES];
-    reader.read_embedded_bytes(&mut length_prefix)?;
-    let length = u32::from_be_bytes(length_prefix);
-    // The length is untrusted, so validate it before allocating.
-    let capacity_bytes = max_usable_samples(&header) / 8;
-    let needed_bytes = u64::from(length) + LENGTH_PREFIX_BYTES as u64;
-    if length > limits.label_bytes || needed_bytes > capacity_bytes {
-        return Err(ImageError::NoLabel);
+    let header = probe(file, limits)?;
+    // The rows of such a PNG arrive in order, so only those with the label need decoding.
+    if format == ImageFileFormat::Png && !header.interlaced {
+        return LabelReader::from_png(file, limits)?.read_label(limits.label_bytes);
     }
-    let mut json = vec![0; length as usize];
-    reader.read_embedded_bytes(&mut json)?;
-    serde_json::from_slice(&json).map_err(|_| ImageError::NoLabel)
+    let mut no_pooling = BufferPool::new(0);
+    let (decoded, _orientation) = decode_unoriented(file, &header, limits, &mut no_pooling)?;
+    LabelReader::from_decoded(&decoded).read_label(limits.label_bytes)
 }
 
 /// Returns whether a file starts like a labeled image. Unlike [`read_label`], this needs only enough of the file to
-/// decode its first opaque pixels. It does not recognize a copy that other software has interlaced.
+/// decode its first opaque pixels. It does not recognize an interlaced copy or a WebP.
 pub fn has_label_prefix(prefix: &[u8], limits: &ImageSizeLimits) -> bool {
-    const JSON_START: &[u8] = br#"{"usernames""#;
-
-    let Ok(mut samples) = PngSampleReader::row_by_row(prefix) else { return false };
-    let info = samples.reader.info();
-    if info.interlaced || limits.check_pixels(info.width, info.height).is_err() {
-        return false;
-    }
-    let mut embedded = [0; LENGTH_PREFIX_BYTES + JSON_START.len()];
-    if samples.read_embedded_bytes(&mut embedded).is_err() {
-        return false;
-    }
-    embedded.ends_with(JSON_START)
+    LabelReader::from_png(prefix, limits).is_ok_and(|mut reader| reader.has_label_prefix())
 }
 
 /// An image's label capacity, and the conversions that labeling applies.
@@ -247,7 +235,7 @@ const fn has_alpha(channels: usize) -> bool {
 }
 
 /// Returns the number of channels excluding alpha.
-const fn color_channels(channels: usize) -> usize {
+pub(crate) const fn color_channels(channels: usize) -> usize {
     if has_alpha(channels) { channels - 1 } else { channels }
 }
 
@@ -301,83 +289,31 @@ fn embed(decoded: &mut DecodedImage, json: &[u8]) -> Result<(), ImageError> {
     let message = [&length_prefix, json].concat();
     let bits = message.into_iter().flat_map(bits_msb_first);
 
-    let PixelLayout { pixel_bytes, sample_bytes, color_bytes } = pixel_layout(decoded);
-    let pixels = decoded.samples.chunks_exact_mut(pixel_bytes);
-    let alpha_offset = color_bytes;
-    // A pixel without an alpha sample is opaque.
-    let opaque_pixels = pixels.filter(|pixel| pixel.get(alpha_offset).is_none_or(|&alpha| alpha == OPAQUE));
-    // The step skips the low byte of 16-bit samples.
-    let samples = opaque_pixels.flat_map(|pixel| pixel[..color_bytes].iter_mut().step_by(sample_bytes));
-    for (sample, bit) in samples.zip(bits) {
+    for (sample, bit) in usable_samples_mut(decoded).zip(bits) {
         *sample = (*sample & 0xfe) | bit;
     }
     Ok(())
 }
 
+/// Replaces the lowest bit of each usable sample with the bit above it. Unlike a constant, that preserves black and
+/// white.
+fn erase_low_bits(decoded: &mut DecodedImage) {
+    for sample in usable_samples_mut(decoded) {
+        let second_bit = (*sample >> 1) & 1;
+        *sample = (*sample & 0xfe) | second_bit;
+    }
+}
+
+fn usable_samples_mut(decoded: &mut DecodedImage) -> impl Iterator<Item = &mut u8> {
+    let PixelLayout { pixel_bytes, sample_bytes, color_bytes } = pixel_layout(decoded);
+    let pixels = decoded.samples.chunks_exact_mut(pixel_bytes);
+    let alpha_offset = color_bytes;
+    // A pixel without an alpha sample is opaque.
+    let opaque_pixels = pixels.filter(move |pixel| pixel.get(alpha_offset).is_none_or(|&alpha| alpha == OPAQUE));
+    // The step skips the low byte of 16-bit samples.
+    opaque_pixels.flat_map(move |pixel| pixel[..color_bytes].iter_mut().step_by(sample_bytes))
+}
+
 fn bits_msb_first(byte: u8) -> impl Iterator<Item = u8> {
     (0..8).rev().map(move |shift| (byte >> shift) & 1)
-}
-
-/// Reads the usable samples of a PNG, decoding rows on demand.
-struct PngSampleReader<'a> {
-    reader: png::Reader<std::io::Cursor<&'a [u8]>>,
-    /// The usable samples decoded so far.
-    buffer: Vec<u8>,
-    /// The index of the first unread sample in `buffer`.
-    position: usize,
-    /// Whether the entire image was decoded up front, so that `reader` is not used.
-    is_fully_buffered: bool,
-    channels: usize,
-}
-
-impl<'a> PngSampleReader<'a> {
-    fn new(png: &'a [u8], header: &ImageInfo, limits: &ImageSizeLimits) -> Result<Self, ImageError> {
-        let mut samples = PngSampleReader::row_by_row(png)?;
-        if header.interlaced {
-            // Interlaced rows arrive out of order, so decode the entire image.
-            let mut no_pooling = BufferPool::new(0);
-            let decoded = decode(png, header, limits, &mut no_pooling)?.into_8_bit();
-            append_usable_samples(&mut samples.buffer, &decoded.samples, samples.channels);
-            samples.is_fully_buffered = true;
-        }
-        Ok(samples)
-    }
-
-    fn row_by_row(png: &'a [u8]) -> Result<Self, ImageError> {
-        let mut decoder = png_decoder(png);
-        decoder.set_transformations(Transformations::EXPAND | Transformations::STRIP_16);
-        decoder.set_ignore_iccp_chunk(true);
-        let reader = decoder.read_info().map_err(|error| decode::corruption_error(ImageFileFormat::Png, &error))?;
-        let (color_type, _) = reader.output_color_type();
-        let channels = color_type.samples();
-        Ok(PngSampleReader { reader, buffer: Vec::new(), position: 0, is_fully_buffered: false, channels })
-    }
-
-    /// Fills `data` from the least significant bits of the next samples.
-    fn read_embedded_bytes(&mut self, data: &mut [u8]) -> Result<(), ImageError> {
-        let needed_samples = 8 * data.len();
-        while self.buffer.len() - self.position < needed_samples {
-            if self.is_fully_buffered {
-                return Err(ImageError::NoLabel);
-            }
-            match self.reader.next_row() {
-                Ok(Some(row)) => append_usable_samples(&mut self.buffer, row.data(), self.channels),
-                Ok(None) => return Err(ImageError::NoLabel),
-                Err(error) => return Err(decode::corruption_error(ImageFileFormat::Png, &error)),
-            }
-        }
-        extract_bits(&self.buffer[self.position..], data);
-        self.position += needed_samples;
-        Ok(())
-    }
-}
-
-/// Appends a row's usable samples: the color channels of opaque pixels.
-fn append_usable_samples(buffer: &mut Vec<u8>, row: &[u8], channels: usize) {
-    if has_alpha(channels) {
-        let opaque_pixels = row.chunks_exact(channels).filter(|pixel| pixel[channels - 1] == OPAQUE);
-        buffer.extend(opaque_pixels.flat_map(|pixel| &pixel[..channels - 1]));
-    } else {
-        buffer.extend_from_slice(row);
-    }
 }

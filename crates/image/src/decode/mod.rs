@@ -218,7 +218,7 @@ pub(crate) fn swaps_axes(orientation: Orientation) -> bool {
     orientation.to_exif() >= 5
 }
 
-fn apply_orientation(decoded: DecodedImage, orientation: Orientation) -> DecodedImage {
+pub(crate) fn apply_orientation(decoded: DecodedImage, orientation: Orientation) -> DecodedImage {
     if orientation == Orientation::NoTransforms {
         return decoded;
     }

@@ -13,6 +13,7 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
 mod bad_input;
+mod label_copies;
 mod lsb_labels;
 mod metadata;
 mod photos;
