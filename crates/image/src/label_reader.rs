@@ -1,4 +1,4 @@
-//! Finds a label in the low bits of an image's usable samples. [`crate::lsb_label`] describes the layout.
+//! Finds a label in the low bits of an image's usable samples. The documentation of `label` describes the layout.
 //!
 //! If other software saves a labeled gray image as RGB, each sample appears three times. The reader therefore tries two
 //! *steps*: every sample, and one sample of each pixel.
@@ -12,9 +12,9 @@ use png::Info;
 use crate::decode::{DecodedImage, corruption_error, png_decoder};
 use crate::error::ImageError;
 use crate::file_format::ImageFileFormat;
+use crate::label_layout::{LENGTH_PREFIX_BYTES, OPAQUE, color_channels};
 use crate::limits::ImageSizeLimits;
 use crate::lsb::extract_bits;
-use crate::lsb_label::{LENGTH_PREFIX_BYTES, OPAQUE, color_channels};
 
 /// Reads only as many rows as it needs.
 pub(crate) struct LabelReader<'a> {

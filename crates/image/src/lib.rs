@@ -80,6 +80,7 @@ pub mod file_name;
 mod heif;
 mod job_kind;
 mod jpeg;
+mod label_layout;
 mod label_reader;
 pub mod limits;
 pub mod lsb;

@@ -13,14 +13,10 @@ use crate::carrier::read::SealedImageReader;
 use crate::decode::{self, DecodedImage, apply_orientation, decode, decode_unoriented};
 use crate::error::ImageError;
 use crate::file_format::ImageFileFormat;
+use crate::label_layout::{LENGTH_PREFIX_BYTES, OPAQUE, color_channels, has_alpha};
 use crate::label_reader::LabelReader;
 use crate::limits::ImageSizeLimits;
 use crate::probe_header::{ImageInfo, probe};
-
-/// Size of the length prefix before a label's JSON.
-pub(crate) const LENGTH_PREFIX_BYTES: usize = 4;
-/// The alpha value of the pixels that carry data.
-pub(crate) const OPAQUE: u8 = 255;
 
 /// Returns an upper bound on the memory that [`label()`] needs for this file, in bytes. Reads only the header, so a
 /// node can reserve the memory before allocating it.
@@ -227,16 +223,6 @@ fn probe_still_image(file: &[u8], limits: &ImageSizeLimits) -> Result<ImageInfo,
     limits.check_original(file.len())?;
     let header = probe(file, limits)?;
     if header.animated { Err(ImageError::Animated { format: header.format }) } else { Ok(header) }
-}
-
-/// Gray has one channel and RGB has three. Alpha adds one more, which comes last.
-const fn has_alpha(channels: usize) -> bool {
-    channels.is_multiple_of(2)
-}
-
-/// Returns the number of channels excluding alpha.
-pub(crate) const fn color_channels(channels: usize) -> usize {
-    if has_alpha(channels) { channels - 1 } else { channels }
 }
 
 /// The sizes of a decoded pixel and its parts.
