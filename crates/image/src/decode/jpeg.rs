@@ -23,7 +23,7 @@ use crate::probe_header::ImageInfo;
 
 const TRUNCATED: ImageError = ImageError::Truncated { format: ImageFileFormat::Jpeg };
 
-/// How many zeros at the end of a file count as pixel data.
+/// How many zeros at the end of a file count as pixel data. The last blocks of a complete scan can take a few.
 const MAX_FINAL_ZEROS: usize = 4;
 /// Makes the decoder fail if it needs more data after the last scan. The bits are all 1, which is never a valid Huffman
 /// code. A zero follows each 0xff byte to distinguish it from a marker.
