@@ -14,3 +14,9 @@ pub(crate) const fn has_alpha(channels: usize) -> bool {
 pub(crate) const fn color_channels(channels: usize) -> usize {
     if has_alpha(channels) { channels - 1 } else { channels }
 }
+
+/// Returns the possible distances between a label's bits, in samples. If other software saves a labeled gray image as
+/// RGB, each sample appears three times.
+pub(crate) const fn sample_steps(channels: usize) -> [usize; 2] {
+    [1, color_channels(channels)]
+}

@@ -1,7 +1,4 @@
 //! Finds a label in the low bits of an image's usable samples. The documentation of `label` describes the layout.
-//!
-//! If other software saves a labeled gray image as RGB, each sample appears three times. The reader therefore tries two
-//! *steps*: every sample, and one sample of each pixel.
 
 use std::io::Cursor;
 use std::slice::ChunksExact;
@@ -12,7 +9,7 @@ use png::Info;
 use crate::decode::{DecodedImage, corruption_error, png_decoder};
 use crate::error::ImageError;
 use crate::file_format::ImageFileFormat;
-use crate::label_layout::{LENGTH_PREFIX_BYTES, OPAQUE, color_channels};
+use crate::label_layout::{LENGTH_PREFIX_BYTES, OPAQUE, color_channels, sample_steps};
 use crate::limits::ImageSizeLimits;
 use crate::lsb::extract_bits;
 
@@ -63,7 +60,7 @@ impl<'a> LabelReader<'a> {
 
     /// Returns the label, if its JSON has at most `max_bytes`.
     pub fn read_label(&mut self, max_bytes: u32) -> Result<ImageLabel, ImageError> {
-        for step in self.steps() {
+        for step in sample_steps(self.channels) {
             match self.read_label_with_step(max_bytes, step) {
                 Err(ImageError::NoLabel) => {}
                 result => return result,
@@ -75,7 +72,7 @@ impl<'a> LabelReader<'a> {
     /// Whether the image starts like a labeled one. The rest of the label may be missing or damaged.
     pub fn has_label_prefix(&mut self) -> bool {
         const JSON_START: &[u8] = br#"{"usernames""#;
-        for step in self.steps() {
+        for step in sample_steps(self.channels) {
             let mut embedded = [0; LENGTH_PREFIX_BYTES + JSON_START.len()];
             let is_complete = self.read_first_bytes(&mut embedded, step).is_ok();
             if is_complete && embedded.ends_with(JSON_START) {
@@ -83,10 +80,6 @@ impl<'a> LabelReader<'a> {
             }
         }
         false
-    }
-
-    fn steps(&self) -> [usize; 2] {
-        [1, color_channels(self.channels)]
     }
 
     fn read_label_with_step(&mut self, max_bytes: u32, step: usize) -> Result<ImageLabel, ImageError> {

@@ -13,7 +13,7 @@ use crate::carrier::read::SealedImageReader;
 use crate::decode::{self, DecodedImage, apply_orientation, decode, decode_unoriented};
 use crate::error::ImageError;
 use crate::file_format::ImageFileFormat;
-use crate::label_layout::{LENGTH_PREFIX_BYTES, OPAQUE, color_channels, has_alpha};
+use crate::label_layout::{LENGTH_PREFIX_BYTES, OPAQUE, color_channels, has_alpha, sample_steps};
 use crate::label_reader::LabelReader;
 use crate::limits::ImageSizeLimits;
 use crate::probe_header::{ImageInfo, probe};
@@ -33,7 +33,7 @@ pub fn estimate_label_memory(file: &[u8], limits: &ImageSizeLimits) -> Result<u6
 ///
 /// `encoding` selects whether the PNG is compressed (`Compact`) or not (`Stored`). A labeled image is never encrypted.
 ///
-/// If the image already has a label, all of its low bits are replaced first, so that no earlier name remains.
+/// An earlier label is erased first, so that none of its names remains.
 ///
 /// A 16-bit sample carries its bit in the high byte, which survives a reduction to 8 bits.
 ///
@@ -84,7 +84,7 @@ pub fn label(
 
     let (mut unoriented, orientation) = decode_unoriented(file, &header, limits, pool)?;
     if LabelReader::from_decoded(&unoriented).has_label_prefix() {
-        erase_low_bits(&mut unoriented);
+        erase_labels(&mut unoriented);
     }
     let mut decoded = apply_orientation(unoriented, orientation);
     embed(&mut decoded, &json)?;
@@ -281,13 +281,34 @@ fn embed(decoded: &mut DecodedImage, json: &[u8]) -> Result<(), ImageError> {
     Ok(())
 }
 
-/// Replaces the lowest bit of each usable sample with the bit above it. Unlike a constant, that preserves black and
-/// white.
-fn erase_low_bits(decoded: &mut DecodedImage) {
-    for sample in usable_samples_mut(decoded) {
+/// Erases the low bits up to the end of the last label. That can be the rest of a longer label behind the current one.
+/// Without any end, as in a cropped image, all low bits are erased.
+fn erase_labels(decoded: &mut DecodedImage) {
+    let mut labeled_samples = None;
+    for step in sample_steps(decoded.channels()) {
+        let bits = usable_samples_mut(decoded).step_by(step).map(|sample| *sample & 1);
+        let end = last_label_end(bits).map(|bit_count| bit_count * step);
+        labeled_samples = labeled_samples.max(end);
+    }
+    for sample in usable_samples_mut(decoded).take(labeled_samples.unwrap_or(usize::MAX)) {
+        // Unlike a constant, a copy of the next higher bit preserves black and white.
         let second_bit = (*sample >> 1) & 1;
         *sample = (*sample & 0xfe) | second_bit;
     }
+}
+
+/// Returns the number of bits up to the last `"quota":`, which follows a label's names.
+fn last_label_end(bits: impl Iterator<Item = u8>) -> Option<usize> {
+    const QUOTA_KEY: u64 = u64::from_be_bytes(*br#""quota":"#);
+    let mut last_bits = 0_u64;
+    let mut end = None;
+    for (index, bit) in bits.enumerate() {
+        last_bits = (last_bits << 1) | u64::from(bit);
+        if last_bits == QUOTA_KEY {
+            end = Some(index + 1);
+        }
+    }
+    end
 }
 
 fn usable_samples_mut(decoded: &mut DecodedImage) -> impl Iterator<Item = &mut u8> {

@@ -84,3 +84,16 @@ fn orientation_tag_neither_hides_nor_preserves_a_label() {
     assert_eq!(read_label(&tagged, &ImageSizeLimits::default()), Ok(long_label()));
     assert!(!has_old_name(&decode(&embed(&tagged, &sample_label(1))).rotate180()));
 }
+
+#[test]
+fn same_label_again_changes_no_pixel() {
+    let labeled = embed(&rgb_png(60, 60, 1), &long_label());
+    assert!(decode(&embed(&labeled, &long_label())) == decode(&labeled));
+}
+
+#[test]
+fn new_label_erases_a_label_whose_end_was_cropped() {
+    let cropped = decode(&embed(&rgb_png(60, 60, 1), &long_label())).crop_imm(0, 0, 60, 8);
+    assert!(has_old_name(&cropped));
+    assert!(!has_old_name(&decode(&embed(&encode(&cropped, ImageFormat::Png), &sample_label(1)))));
+}
