@@ -21,8 +21,8 @@ use anyhow::{Context, Result};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, CommandFactory, FromArgMatches};
 use image_cloud_base::cli::{
-    exit_with_parser_message, format_multiline_error, print_error, print_warning, run_generator, with_generators, with_headings,
-    with_short_help,
+    exit_with_parser_message, format_multiline_error, print_error, print_warning, run_generator, with_generators,
+    with_headings, with_short_help,
 };
 use image_cloud_base::config::{with_build_id, with_tilde_expansion};
 use image_cloud_base::diagnostic;
