@@ -37,6 +37,8 @@ impl CmykConverter {
             self.transform.transform(&inks, &mut samples[start * RGB_CHANNELS..end * RGB_CHANNELS])?;
         }
         samples.truncate(pixels * RGB_CHANNELS);
+        // The estimate of a job's memory allows for three channels.
+        samples.shrink_to_fit();
         Ok(())
     }
 }

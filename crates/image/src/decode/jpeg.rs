@@ -23,7 +23,7 @@ use crate::probe_header::ImageInfo;
 
 const TRUNCATED: ImageError = ImageError::Truncated { format: ImageFileFormat::Jpeg };
 
-/// How many zeros at the end of a file count as pixel data. The last blocks of a complete scan can take a few.
+/// How many zeros at the end of a file always count as pixel data. The last blocks of a complete scan can take a few.
 const MAX_FINAL_ZEROS: usize = 4;
 /// Makes the decoder fail if it needs more data after the last scan. The bits are all 1, which is never a valid Huffman
 /// code. A zero follows each 0xff byte to distinguish it from a marker.
@@ -36,16 +36,38 @@ pub(super) fn decode_jpeg(
     limits: &ImageSizeLimits,
     pool: &mut BufferPool,
 ) -> Result<(DecodedImage, Orientation), ImageError> {
-    let JpegStream { mut bytes, had_end_marker, lacks_scans } = JpegStream::extract(file).ok_or(TRUNCATED)?;
-    if !had_end_marker {
-        if lacks_scans {
-            return Err(TRUNCATED);
-        }
-        // An interrupted copy can leave zeros in place of the rest of the file, and zeros are valid Huffman codes.
-        let zeros = bytes.iter().rev().take_while(|&&byte| byte == 0).count();
-        let excess_zeros = zeros.saturating_sub(MAX_FINAL_ZEROS);
-        bytes.truncate(bytes.len() - excess_zeros);
+    let JpegStream { bytes, had_end_marker, has_open_scan, lacks_scans } =
+        JpegStream::extract(file).ok_or(TRUNCATED)?;
+    if had_end_marker {
+        return decode_scans(bytes, probed, limits, pool);
     }
+    if lacks_scans {
+        return Err(TRUNCATED);
+    }
+    // A JPEG that has no end marker and also fails to decode was most likely cut short.
+    let mut decode_start =
+        |length: usize| decode_scans(bytes[..length].to_vec(), probed, limits, pool).or(Err(TRUNCATED));
+    let zeros = bytes.iter().rev().take_while(|&&byte| byte == 0).count();
+    if !has_open_scan || zeros <= MAX_FINAL_ZEROS {
+        return decode_start(bytes.len());
+    }
+
+    // An interrupted copy can leave zeros in place of the rest of the file, and zeros are valid Huffman codes. But they
+    // can also be padding after the image, or a flat area at its end. Only a flat area needs them up to the last one.
+    if let Ok(decoded) = decode_start(bytes.len() - zeros + MAX_FINAL_ZEROS) {
+        return Ok(decoded);
+    }
+    let has_spare_zeros = decode_start(bytes.len() - 1).is_ok();
+    if has_spare_zeros { Err(TRUNCATED) } else { decode_start(bytes.len()) }
+}
+
+/// Decodes a stream that ends with the data of its last scan.
+fn decode_scans(
+    mut bytes: Vec<u8>,
+    probed: &ImageInfo,
+    limits: &ImageSizeLimits,
+    pool: &mut BufferPool,
+) -> Result<(DecodedImage, Orientation), ImageError> {
     // The decoder reports an early end marker only in a sequential image.
     if probed.interlaced {
         bytes.extend_from_slice(INVALID_CODES);
@@ -54,12 +76,7 @@ pub(super) fn decode_jpeg(
         bytes.extend_from_slice(INVALID_CODES);
     }
     bytes.extend_from_slice(END_MARKER);
-
-    match decode_well_formed(&bytes, probed, limits, pool) {
-        // A JPEG that has no end marker and also fails to decode was most likely cut short.
-        Err(_) if !had_end_marker => Err(TRUNCATED),
-        result => result,
-    }
+    decode_well_formed(&bytes, probed, limits, pool)
 }
 
 fn decode_well_formed(

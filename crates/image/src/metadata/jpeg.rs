@@ -22,6 +22,8 @@ pub(crate) struct JpegStream {
     /// Whether the original file had its end marker. Without it, only decoding can tell whether the image is complete,
     /// and the last scan may include trailing data.
     pub had_end_marker: bool,
+    /// Whether the last scan runs to the end of the file, without any marker after it.
+    pub has_open_scan: bool,
     /// Whether the image is progressive, and its scans do not deliver every bit of every coefficient.
     pub lacks_scans: bool,
 }
@@ -33,6 +35,7 @@ impl JpegStream {
         bytes.extend_from_slice(SIGNATURE);
         let mut rest = skip_stray_bytes(file.get(SIGNATURE.len()..)?);
         let mut last_scan_end = None;
+        let mut has_open_scan = false;
         let mut has_exif = false;
         // This stays `None` for a progressive image.
         let mut sequential_component_count = None;
@@ -66,6 +69,7 @@ impl JpegStream {
                     let (entropy_coded, after) = rest.split_at(next_marker_offset(rest));
                     bytes.extend_from_slice(entropy_coded);
                     rest = after;
+                    has_open_scan = after.is_empty();
                     last_scan_end = Some(bytes.len());
                     unfinished_coefficients = unfinished_coefficients.saturating_sub(finished_coefficients(body));
                     // A sequential image is complete after a scan that has all of its components. The first byte of a
@@ -83,6 +87,7 @@ impl JpegStream {
         Some(JpegStream {
             bytes,
             had_end_marker: rest.starts_with(END_MARKER),
+            has_open_scan,
             lacks_scans: unfinished_coefficients > 0,
         })
     }

@@ -1,7 +1,7 @@
 //! Tests that labels and links both show a photo as a viewer does, and both reject an incomplete one.
 //!
-//! Each file in `samples/` shows [`photo`] with some noise. libjpeg-turbo and libwebp wrote them, because the `image`
-//! crate cannot write these variants.
+//! Except for `flat_end.jpg`, each file in `samples/` shows [`photo`] with some noise. libjpeg-turbo and libwebp wrote
+//! them, because the `image` crate cannot write these variants.
 
 use image::GenericImageView;
 use image::metadata::Orientation;
@@ -98,6 +98,19 @@ fn jpeg_without_huffman_tables_uses_the_standard_ones() {
         file.drain(offset..offset + 2 + length);
     }
     assert_shows(&file, &photo());
+}
+
+#[test]
+fn jpeg_whose_data_ends_in_zeros_is_complete() {
+    // The image is white but for one corner, and its optimized tables encode a white block as zeros.
+    let file = include_bytes!("samples/flat_end.jpg");
+    let expected = image::load_from_memory(file).unwrap();
+    let without_end_marker = file.strip_suffix(END_MARKER).unwrap();
+    assert!(without_end_marker.ends_with(&[0; 12]));
+    let endings: [&[u8]; 3] = [END_MARKER, b"", b"\xff\xfe\0\x04hi\xff\xd9"];
+    for ending in endings {
+        assert_shows(&[without_end_marker, ending].concat(), &expected);
+    }
 }
 
 /// Whether a table or another scan starts within a few bytes of `offset`.
