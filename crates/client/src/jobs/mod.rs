@@ -135,7 +135,7 @@ impl fmt::Display for JobError {
         {
             return write!(
                 formatter,
-                "no upload started within {} ms: earlier jobs occupied the network link",
+                "no upload started within {} ms: the job waited for the network link or the coordinator",
                 limit.as_millis()
             );
         }

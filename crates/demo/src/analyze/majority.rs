@@ -40,7 +40,7 @@ pub(crate) fn explain_client_decisions(report: &LoadTestReport) -> String {
             format!(", because there was no coordinator for {percent}% of the run")
         }
         "load" | "" => ", which choose by load themselves when asking would delay a job".to_owned(),
-        "coordinator" => ", because the coordinator did not respond or its choice was unavailable".to_owned(),
+        "coordinator" => ", because the coordinator did not respond in time or its choice was unavailable".to_owned(),
         policy => format!(", because {policy} placement does not ask the coordinator"),
     }
 }
@@ -74,7 +74,12 @@ mod tests {
             (100, "round-robin", 4.0, ", because round-robin placement does not ask the coordinator"),
             (60, "load", 4.0, ", because there was no coordinator for 50% of the run"),
             (60, "coordinator", 4.0, ", because there was no coordinator for 50% of the run"),
-            (60, "coordinator", 40.0, ", because the coordinator did not respond or its choice was unavailable"),
+            (
+                60,
+                "coordinator",
+                40.0,
+                ", because the coordinator did not respond in time or its choice was unavailable",
+            ),
             (60, "load", 40.0, ", which choose by load themselves when asking would delay a job"),
         ] {
             let mut report = report_without_successor(2);

@@ -335,6 +335,10 @@ impl ClientCore {
 
         announcer.deliver_result(now, index, &result, &mut self.calls, &mut self.ready);
         self.ready.append(&mut announcer.report_waiters);
+        if announcer.has_failed {
+            // The jobs in the queue need not wait for this node either.
+            self.ready.extend(announcer.queue.iter().map(|queued| queued.call));
+        }
 
         let probe_interval = self.settings.probe_interval;
         let send_times = announcer.queue.iter().map(|queued| announcer.send_time(now, queued.purpose, probe_interval));

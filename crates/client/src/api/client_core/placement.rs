@@ -97,7 +97,7 @@ impl ClientCore {
             None if !next.targets_faster_node && self.nodes.listed().any(|(node, _)| is_awaited(node)) => {
                 Placement::Ask { awaited_coordinator: None, is_urgent: true }
             }
-            // The wait needs no timer: a late announcement is probed, and a node that falls silent wakes all calls.
+            // The wait needs no timer, because the call is woken when the node falls silent or an announcement fails.
             Some(round) if round.pending.iter().copied().any(is_awaited) => Placement::Pending { recheck_at: None },
             _ => self.place_by_load(now, call, job, next),
         }

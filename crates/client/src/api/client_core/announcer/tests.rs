@@ -40,6 +40,15 @@ fn send(core: &mut ClientCore, now: MonotonicTime) -> Announcement {
 }
 
 #[test]
+fn failed_announcement_wakes_the_jobs_that_are_queued_behind_it() {
+    let job_count = JobAnnouncementBatch::MAX_REQUESTS + 1;
+    let mut core = core_with_jobs(&vec![Purpose::Placement { is_urgent: true }; job_count]);
+    let announcement = send(&mut core, NOW);
+    core.on_announced(NOW, announcement.id, Err(NodeRequestError::Timeout(RESPONSE_TIMEOUT)));
+    assert_eq!(core.ready.len(), job_count);
+}
+
+#[test]
 fn each_job_of_a_batch_gets_its_own_placement_even_if_another_was_dropped() {
     let mut core = core_with_jobs(&[Purpose::Placement { is_urgent: false }; 4]);
     let announcement = send(&mut core, NOW);
