@@ -56,6 +56,7 @@ pub fn summarize(report: &LoadTestReport) -> Vec<String> {
     story.extend(report.utilization().and_then(utilization_sentence));
     story.extend(report.generator_limits.iter().map(|limit| limit.message.clone()));
     story.extend(history_sentences(report, HistoryLimits::FULL));
+    story.extend(late_responses_sentence(report));
     story.extend(impact_sentence(report));
     story.extend(overall_gap_sentence(report));
     story.extend(writes_sentence(report));
@@ -85,6 +86,16 @@ fn outcome_sentence(report: &LoadTestReport) -> String {
         format!(" The run was interrupted before it started the other {}.", format_thousands(unstarted))
     };
     format!("{merged}{outcome}.{interrupted}")
+}
+
+/// Explains why the throughput exceeds the successful requests per second, if it does.
+pub(crate) fn late_responses_sentence(report: &LoadTestReport) -> Option<String> {
+    let responses = report.timeline.iter().map(|second| second.completed).fold(0, u64::saturating_add);
+    let late_count = responses.saturating_sub(report.totals.successful);
+    if late_count == 0 || report.conditions.warm_up().is_zero() {
+        return None;
+    }
+    Some(format!("The throughput includes {} that outlasted the warm-up.", format_count(late_count, "request")))
 }
 
 /// Describes the load. Only an open loop has a target to judge by, because closed-loop clients adapt to any speed.
@@ -354,9 +365,12 @@ fn coordinator_throughout(failure: &NodeFailureReport, report: &LoadTestReport) 
     if is_majority_up && !down_nodes.contains(&coordinator) { Some(coordinator) } else { None }
 }
 
-/// Reports failed writes, and a failure during which no response arrived for a second.
+/// Reports a run without requests, failed writes, and a failure during which no response arrived for a second.
 pub(crate) fn warnings(report: &LoadTestReport) -> impl Iterator<Item = String> {
     let mut sentences = Vec::new();
+    if report.totals.requests == 0 && !report.run.partial && !report.conditions.warm_up().is_zero() {
+        sentences.push("No request started after the warm-up, so use a longer --duration.".to_owned());
+    }
     let failure_periods = report.periods.iter().filter(|period| period.failed.is_some());
     let has_stall = failure_periods.filter_map(|period| period.longest_silence_ms).any(|gap_ms| gap_ms > STALL_MS);
     if has_stall {

@@ -28,7 +28,7 @@ use super::report::{
 use super::silences::{QuietPeriod, SilenceNarrower};
 use super::statistics::{RequestStatistics, StatisticsBuilder};
 use super::threshold::MetricThreshold;
-use super::throughput::ThroughputMeter;
+use super::throughput::{ThroughputMeter, limit_to_clients};
 use super::timeline::{OfferedLoad, ends_after_warm_up, requests_in_order};
 use super::utilization::Utilization;
 use super::utilization_meter::UtilizationMeter;
@@ -141,10 +141,14 @@ pub(crate) fn analyze(manifest: &RunManifest, events: &[NodeEvent], requests: &d
         measure_impact(&mut failures, records.filter(ends_after_warm_up), first_pass.end_s, &manifest.writes);
 
     let metrics = first_pass.metrics();
-    // A period that covers the whole load has the headline's duration, which can extend past the last response.
-    for period in periods.iter_mut().filter(|period| period.seconds >= first_pass.end_s) {
-        period.seconds = first_pass.statistics.duration.as_secs_f64();
-        period.answers_per_sec = metrics.requests_per_sec;
+    for period in &mut periods {
+        if period.seconds >= first_pass.end_s {
+            // A period that covers the whole load has the headline's duration, which can extend past the last response.
+            period.seconds = first_pass.statistics.duration.as_secs_f64();
+            period.answers_per_sec = metrics.requests_per_sec;
+        } else if let Some(clients) = manifest.target_in_flight {
+            period.answers_per_sec = limit_to_clients(period.answers_per_sec, clients, &first_pass.statistics);
+        }
     }
     let thresholds: Vec<MetricThreshold> = manifest.thresholds.iter().filter_map(|text| text.parse().ok()).collect();
     let mut report = LoadTestReport {

@@ -39,10 +39,15 @@ impl ThroughputMeter {
         let Some(clients) = closed_loop_clients else { return rate_with(self.late_responses as f64) };
 
         let rate = rate_with(self.late_work);
-        match measured.all.summary() {
-            Some(latency_ms) if self.late_responses > 0 => rate.min(f64::from(clients) * 1000.0 / latency_ms.min),
-            _ => rate,
-        }
+        if self.late_responses == 0 { rate } else { limit_to_clients(rate, clients, measured) }
+    }
+}
+
+/// Applies rule 2. The period of a failure needs it too, because its first responses belong to earlier requests.
+pub(super) fn limit_to_clients(rate: f64, clients: u32, measured: &RequestStatistics) -> f64 {
+    match measured.all.summary() {
+        Some(latency_ms) => rate.min(f64::from(clients) * 1000.0 / latency_ms.min),
+        None => rate,
     }
 }
 

@@ -31,6 +31,14 @@ impl RecordSink for Vec<LoadRequestRecord> {
     }
 }
 
+/// What the live statistics need to know about a run's warm-up.
+#[derive(Clone, Copy)]
+pub(crate) struct WarmUp {
+    pub length: Duration,
+    /// `None` in an open loop.
+    pub closed_loop_clients: Option<u32>,
+}
+
 /// The recording thread.
 pub(crate) struct RequestRecorder<S> {
     thread: JoinHandle<ReorderBuffer<S>>,
@@ -43,13 +51,13 @@ impl<S: RecordSink> RequestRecorder<S> {
         sink: S,
         verdicts: VerdictBoard,
         live_stats: SharedRequestStats,
-        warm_up_length: Duration,
+        warm_up: WarmUp,
     ) -> std::io::Result<(mpsc::Sender<LoadRequestRecord>, RequestRecorder<S>)> {
         let (sender, mut receiver) = mpsc::channel::<LoadRequestRecord>(CHANNEL_CAPACITY);
         let thread = threads::spawn("recorder", move || {
             let mut buffer = ReorderBuffer { sink, verdicts, held: BTreeMap::new() };
             while let Some(record) = receiver.blocking_recv() {
-                update_live_stats(&live_stats, &record, warm_up_length);
+                update_live_stats(&live_stats, &record, warm_up);
                 if record.is_warm_up {
                     // Warm-up records are neither verified nor measured, so they bypass the buffer.
                     buffer.sink.accept(record);
@@ -70,12 +78,16 @@ impl<S: RecordSink> RequestRecorder<S> {
     }
 }
 
-fn update_live_stats(live_stats: &SharedRequestStats, record: &LoadRequestRecord, warm_up_length: Duration) {
+fn update_live_stats(live_stats: &SharedRequestStats, record: &LoadRequestRecord, warm_up: WarmUp) {
     if record.is_warm_up {
         let latency = if record.successful_node().is_some() { Some(record.latency()) } else { None };
         // The time is `None` if the request finished before the warm-up ended.
-        let time_after_warm_up = record.finished.checked_sub(warm_up_length);
-        let late = time_after_warm_up.map(|run_time| LateResponse { run_time, share: record.work_share_in(run_time) });
+        let time_after_warm_up = record.finished.checked_sub(warm_up.length);
+        let closed_loop_clients = warm_up.closed_loop_clients;
+        let late = time_after_warm_up.map(|run_time| {
+            let share = if closed_loop_clients.is_some() { record.work_share_in(run_time) } else { 1.0 };
+            LateResponse { run_time, share, closed_loop_clients }
+        });
         record_warm_up(live_stats, latency, late);
     } else {
         let success = record.successful_node().map(|node| (node, record.latency()));

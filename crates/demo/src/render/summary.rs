@@ -97,6 +97,9 @@ fn describe_requests(report: &LoadTestReport) -> Option<String> {
     if report.totals.failed > 0 {
         outcome += &format!(" {} failed.", format_thousands(report.totals.failed));
     }
+    if let Some(sentence) = narrative::late_responses_sentence(report) {
+        outcome += &format!(" {sentence}");
+    }
     if let Some(example) = report.error_examples.first() {
         outcome += &format!(" Example: {example}");
     }

@@ -31,7 +31,7 @@ use crate::load::clients::{LoadTestClient, SendAllRequests};
 use crate::load::generator_limits::GeneratorMonitor;
 use crate::load::request_plan::LoadTestPlan;
 use crate::load::request_record::LoadRequestRecord;
-use crate::load::request_recorder::{RecordSink, RequestRecorder};
+use crate::load::request_recorder::{RecordSink, RequestRecorder, WarmUp};
 use crate::load::request_task::{LoadTestContext, LoadTestCounters, RequestArrivalModel};
 use crate::load::response_check::ImageChecker;
 use crate::load::share_workload;
@@ -96,7 +96,9 @@ pub(crate) async fn run_load_into<S: RecordSink>(
     let total_requests = plan.total();
     let shape = conditions.shape.shape(options.seed, conditions.team.share);
     let warm_up_length = shape.warm_up_length;
-    let (threads, verification_queue, record_sender) = ResponseThreads::start(prepared, sink, warm_up_length)?;
+    let closed_loop_clients = options.arguments.rate.is_none().then_some(plan.clients);
+    let warm_up = WarmUp { length: warm_up_length, closed_loop_clients };
+    let (threads, verification_queue, record_sender) = ResponseThreads::start(prepared, sink, warm_up)?;
 
     // Set up the clients. `start` is the start of the measured load, which follows the warm-up.
     let limits = SharedClientLimits::with_shape(conditions.duration, prepared.max_in_flight as usize, shape);
@@ -216,13 +218,13 @@ impl<S: RecordSink> ResponseThreads<S> {
     fn start(
         prepared: &PreparedLoadTest,
         sink: S,
-        warm_up_length: Duration,
+        warm_up: WarmUp,
     ) -> Result<(Self, VerificationQueue, mpsc::Sender<LoadRequestRecord>)> {
         let worker_count = verification_workers::worker_count(prepared.host.cores);
         let (queue, workers) = verification_workers::spawn_workers(Arc::new(image_checker(prepared)), worker_count)?;
         let verdicts = queue.verdicts.clone();
         let live_stats = prepared.answers.clone();
-        let (record_sender, recorder) = RequestRecorder::start(sink, verdicts.clone(), live_stats, warm_up_length)?;
+        let (record_sender, recorder) = RequestRecorder::start(sink, verdicts.clone(), live_stats, warm_up)?;
         Ok((ResponseThreads { recorder, verdicts, workers, worker_count }, queue, record_sender))
     }
 

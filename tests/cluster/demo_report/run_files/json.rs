@@ -88,15 +88,21 @@ fn duration_s(run: &Run) -> f64 {
 
 /// A closed loop counts a response to the warm-up by the work that was left, and never exceeds what its clients can do.
 fn throughput(run: &Run) -> f64 {
-    let settings = &run.report["run"];
-    if !settings["rate"].is_null() {
+    if !run.report["run"]["rate"].is_null() {
         return run.responses().count() as f64 / duration_s(run);
     }
     let share =
         |row: &Row| if row.is_measured() { 1.0 } else { (1000.0 * row.end_s() / row.number("work_ms")).min(1.0) };
     let responses: f64 = run.responses().0.into_iter().map(share).sum();
-    let max_of_clients = 1000.0 * number(&settings["clients"]) / number(&run.successes().latencies()["min"]);
-    max_of_clients.min(responses / duration_s(run))
+    limit_to_clients(run, responses / duration_s(run))
+}
+
+fn limit_to_clients(run: &Run, rate: f64) -> f64 {
+    let settings = &run.report["run"];
+    if !settings["rate"].is_null() {
+        return rate;
+    }
+    rate.min(1000.0 * number(&settings["clients"]) / number(&run.successes().latencies()["min"]))
 }
 
 fn totals(run: &Run) -> Value {
@@ -230,7 +236,7 @@ fn periods(run: &Run) -> Value {
         let seconds = until_s - from_s;
         periods.push(json!({
             "failed": failure["node"], "seconds": seconds, "p50_ms": ms["p50"], "max_ms": ms["max"],
-            "answers": responses, "answers_per_sec": responses as f64 / seconds,
+            "answers": responses, "answers_per_sec": limit_to_clients(run, responses as f64 / seconds),
             "longest_silence_ms": longest_gap_ms(run, from_s, until_s),
         }));
     }

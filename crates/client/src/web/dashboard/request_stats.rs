@@ -33,6 +33,8 @@ struct RequestStatsInner {
     latencies: LatencyDistribution,
     /// The warm-up requests that succeeded only after the warm-up had ended, each with its [`LateResponse::share`].
     late_warm_up_responses: f64,
+    /// See [`LateResponse::closed_loop_clients`].
+    closed_loop_clients: Option<u32>,
     first_result: Option<FirstResult>,
     failed: u64,
     by_node: BTreeMap<NodeId, u64>,
@@ -75,8 +77,10 @@ impl RequestStatsInner {
 pub struct LateResponse {
     /// The time since the warm-up ended.
     pub run_time: Duration,
-    /// The fraction of the job's work that was done in that time. Only this counts toward the run's throughput.
+    /// How much the response counts toward the run's throughput, from 0 to 1.
     pub share: f64,
+    /// The clients of a closed loop. As in the report, the throughput is at most their number ÷ the shortest latency.
+    pub closed_loop_clients: Option<u32>,
 }
 
 /// Records a request that was sent during the warm-up. `latency` is `None` if the request failed.
@@ -85,9 +89,10 @@ pub fn record_warm_up(stats: &SharedRequestStats, latency: Option<Duration>, lat
     let mut inner = stats.lock_and_prune(timestamp);
     inner.recent.push_back(CompletedRequest { at: timestamp, latency });
     let has_succeeded = latency.is_some();
-    if has_succeeded && let Some(LateResponse { run_time, share }) = late {
+    if has_succeeded && let Some(LateResponse { run_time, share, closed_loop_clients }) = late {
         inner.first_result.get_or_insert(FirstResult { at: timestamp, run_time });
         inner.late_warm_up_responses += share;
+        inner.closed_loop_clients = closed_loop_clients;
         inner.record_gap(timestamp);
     }
 }
@@ -147,10 +152,17 @@ impl SharedRequestStats {
             return None;
         }
         let succeeded_with_warm_up = succeeded as f64 + inner.late_warm_up_responses;
+        let mut requests_per_sec = succeeded_with_warm_up / elapsed.as_secs_f64().max(MIN_ELAPSED_SECS);
+        let latency_ms = inner.latencies.summary();
+        if let Some(clients) = inner.closed_loop_clients
+            && let Some(latency_ms) = &latency_ms
+        {
+            requests_per_sec = requests_per_sec.min(f64::from(clients) * 1000.0 / latency_ms.min);
+        }
         Some(RunTotals {
-            requests_per_sec: succeeded_with_warm_up / elapsed.as_secs_f64().max(MIN_ELAPSED_SECS),
+            requests_per_sec,
             success_rate: succeeded as f64 / requests as f64,
-            latency_ms: inner.latencies.summary().map(Into::into),
+            latency_ms: latency_ms.map(Into::into),
         })
     }
 
@@ -268,7 +280,7 @@ mod tests {
         let run_time = Duration::from_secs(100_000);
         let stats = SharedRequestStats::default();
         record_warm_up(&stats, Some(Duration::from_secs(1)), None);
-        let late = Some(LateResponse { run_time, share: 0.25 });
+        let late = Some(LateResponse { run_time, share: 0.25, closed_loop_clients: None });
         record_warm_up(&stats, None, late);
         record_warm_up(&stats, Some(Duration::from_secs(2)), late);
         assert_eq!(stats.totals(), None);
@@ -278,5 +290,15 @@ mod tests {
         let totals = stats.totals().unwrap();
         assert_eq!((100.0 * totals.requests_per_sec * run_time.as_secs_f64()).round(), 325.0);
         assert_eq!((totals.success_rate, totals.latency_ms.unwrap().mean), (0.6, 30.0));
+    }
+
+    #[test]
+    fn closed_loop_stays_within_its_clients_after_a_warm_up() {
+        let stats = SharedRequestStats::default();
+        let latency = Duration::from_secs(100_000);
+        let late = LateResponse { run_time: Duration::ZERO, share: 1.0, closed_loop_clients: Some(2) };
+        record_warm_up(&stats, Some(latency), Some(late));
+        stats.record(Some((NodeId(1), latency)));
+        assert_eq!(stats.totals().unwrap().requests_per_sec, 2.0 / latency.as_secs_f64());
     }
 }

@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::time::Duration;
 
+use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::test_effort::quick_or_thorough;
 use image_cloud_client::JobTimes;
 use rand::rngs::SmallRng;
@@ -13,8 +14,10 @@ use rand::{RngExt, SeedableRng};
 
 use crate::analyze::report::LoadTestReport;
 use crate::analyze::run_analysis::analyze;
+use crate::console::terminal::ColorMode;
 use crate::load::request_record::LoadRequestRecord;
-use crate::test_fixtures::{manifest, success_record};
+use crate::render::summary::render_summary;
+use crate::test_fixtures::{assert_phrases, manifest, state_change, success_record};
 
 /// Clients that send to one queue of equal workers. Times are in milliseconds.
 #[derive(Clone, Copy, Debug)]
@@ -28,12 +31,22 @@ struct Run {
     round_trips: [u64; 2],
     warm_up: u64,
     duration: u64,
+    /// When another node fails for the rest of the run, which splits the run into two periods.
+    failure: Option<i64>,
 }
 
 impl Run {
     /// Three clients on three workers, with a warm-up that ends just before their second responses.
-    const IN_STEP: Run =
-        Run { clients: 3, interval: None, workers: 3, job: 1000, round_trips: [1, 1], warm_up: 2000, duration: 5000 };
+    const IN_STEP: Run = Run {
+        clients: 3,
+        interval: None,
+        workers: 3,
+        job: 1000,
+        round_trips: [1, 1],
+        warm_up: 2000,
+        duration: 5000,
+        failure: None,
+    };
 
     fn random(rng: &mut SmallRng) -> Run {
         let mut pick = |values: &[u64]| *values.choose(rng).unwrap();
@@ -45,6 +58,7 @@ impl Run {
             clients: rng.random_range(1..=12),
             workers: rng.random_range(1..=4),
             interval: None,
+            failure: rng.random_bool(0.5).then(|| rng.random_range(100..1000)),
         }
     }
 
@@ -84,7 +98,8 @@ impl Run {
         manifest.target_in_flight = self.interval.is_none().then_some(self.clients);
         manifest.conditions.warm_up_s = Some(self.warm_up as f64 / 1000.0);
         manifest.conditions.duration_s = Some(self.duration as f64 / 1000.0);
-        analyze(&manifest, &[], &self.records())
+        let failure = self.failure.map(|at| state_change(2, 1, at, NodeState::Active, NodeState::Failed));
+        analyze(&manifest, failure.as_slice(), &self.records())
     }
 }
 
@@ -95,10 +110,11 @@ fn closed_loop_exceeds_neither_its_clients_nor_the_workers() {
         let run = Run::random(&mut SmallRng::seed_from_u64(seed));
         let report = run.report();
         let throughput = report.metrics.requests_per_sec;
-        assert_eq!(report.periods[0].answers_per_sec, throughput, "{run:?}");
         if let Some(latency) = &report.metrics.latency_ms {
             let max_of_clients = f64::from(run.clients) * 1000.0 / latency.min;
-            assert!(throughput <= max_of_clients * ROUNDING, "{throughput} req/s with {latency:?} in {run:?}");
+            for rate in report.periods.iter().map(|period| period.answers_per_sec).chain([throughput]) {
+                assert!(rate <= max_of_clients * ROUNDING, "{rate} req/s with {latency:?} in {run:?}");
+            }
         }
         // Responses that are on their way when the warm-up ends can arrive faster than the workers produce new ones.
         if run.round_trips[0] <= run.round_trips[1] {
@@ -120,4 +136,12 @@ fn warm_up_does_not_hide_the_throughput() {
         let throughput = run.report().metrics.requests_per_sec;
         assert!((throughput / expected - 1.0).abs() < 0.1, "{throughput} req/s in {run:?}");
     }
+}
+
+#[test]
+fn summary_says_what_the_warm_up_contributed() {
+    let summary = |run: Run| render_summary(&run.report(), true, ColorMode::Off);
+    assert_phrases(&summary(Run::IN_STEP), &["includes 3 requests that outlasted the warm-up"]);
+    assert_phrases(&summary(Run { job: 9000, ..Run::IN_STEP }), &["No request started after the warm-up"]);
+    assert!(!summary(Run { warm_up: 0, ..Run::IN_STEP }).contains("warm-up"));
 }
