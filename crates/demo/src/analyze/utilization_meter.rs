@@ -27,8 +27,9 @@ use crate::record::settings::value_for_node;
 /// A shorter measurement has too few readings, so its result counts as unknown.
 const MIN_MEASURED_MS: f64 = 450.0;
 
-/// A node that failed and was up for less than this counts as down for the whole period.
+/// A node that failed and was up for less than both of these counts as down for the whole period.
 const MIN_UPTIME_MS: f64 = 2.0 * MIN_MEASURED_MS;
+const MIN_UPTIME_SHARE: f64 = 0.25;
 
 const NO_OUTAGES: &[Outage] = &[];
 
@@ -223,7 +224,7 @@ impl<'a> UtilizationMeter<'a> {
         let outages = self.outages(report, node);
         let down_s: f64 = outages.iter().map(|outage| (outage.until_s - outage.from_s).max(0.0)).sum();
         let up_s = self.period_end_s - self.period_start_s - down_s;
-        let was_barely_up = up_s * 1000.0 < MIN_UPTIME_MS;
+        let was_barely_up = up_s * 1000.0 < MIN_UPTIME_MS && up_s < MIN_UPTIME_SHARE * self.period_s();
 
         let transfers = self.transfer_totals(node);
         let mean_waiting = transfers.mean_waiting(node_sums.transferring);
