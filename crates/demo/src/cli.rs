@@ -21,8 +21,8 @@ use anyhow::{Context, Result};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, CommandFactory, FromArgMatches};
 use image_cloud_base::cli::{
-    exit_with_parser_message, format_multiline_error, print_error, print_warning, run_generator, with_generators,
-    with_headings, with_short_help,
+    exit_with_parser_message, print_error, print_warning, run_generator, with_generators, with_headings,
+    with_short_help,
 };
 use image_cloud_base::config::{with_build_id, with_tilde_expansion};
 use image_cloud_base::diagnostic;
@@ -39,6 +39,7 @@ use tokio::runtime::Runtime;
 use self::flags::REPEAT;
 use crate::cluster::local_cluster::{NODE_ARGUMENT, run_node_process};
 use crate::cluster::node_settings::NodeSettings;
+use crate::cluster::print_failure::print_failure;
 use crate::console::interrupt;
 use crate::load::host_info::host_info;
 use crate::merge::{self, MergeArguments};
@@ -100,7 +101,7 @@ fn report_error(error: &anyhow::Error) -> ExitCode {
     if let Some(error) = error.downcast_ref::<clap::Error>() {
         exit_with_parser_message(error);
     }
-    diagnostic!("{}", format_multiline_error(format_args!("{error:#}")));
+    print_failure(error);
     wait_for_diagnostics();
     match error.downcast_ref::<SetupError>() {
         Some(error) => ExitCode::from(error.exit_code()),

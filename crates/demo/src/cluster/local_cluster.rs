@@ -44,6 +44,9 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// A node's seed is the run's seed times this factor, plus the node's ID.
 const NODE_SEED_FACTOR: u64 = 1_000_003;
 
+/// The words with which an error starts to quote a node's log.
+pub(super) const QUOTED_LOG_INTRO: &str = "last lines of";
+
 /// An error starting the cluster or controlling one of its nodes.
 #[derive(Debug, Error)]
 pub enum LocalClusterError {
@@ -51,7 +54,7 @@ pub enum LocalClusterError {
     System { what: String, source: std::io::Error },
     #[error("no free loopback ports between 10000 and 31000 for the nodes")]
     NoPorts,
-    #[error("node {node} exited unexpectedly ({status}); last lines of {log}:\n{tail}")]
+    #[error("node {node} exited unexpectedly ({status}); {QUOTED_LOG_INTRO} {log}:\n{tail}")]
     Ended { node: NodeId, status: String, log: String, tail: String },
     #[error("the nodes are not ready: {0}")]
     NotReady(String),

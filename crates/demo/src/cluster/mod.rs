@@ -13,6 +13,7 @@ mod node_poller;
 pub(crate) mod node_settings;
 pub mod node_stats;
 pub mod observer;
+pub(crate) mod print_failure;
 mod recent_events;
 pub mod replica_check;
 pub(crate) mod replica_comparison;

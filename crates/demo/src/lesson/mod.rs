@@ -25,8 +25,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
-use image_cloud_base::cli::{format_multiline_error, print_error};
-use image_cloud_base::diagnostic;
+use image_cloud_base::cli::print_error;
 use image_cloud_base::exit_code;
 use image_cloud_base::output::wait_for_diagnostics;
 use image_cloud_base::terminal::StandardStream;
@@ -36,6 +35,7 @@ use image_cloud_client::web::dashboard::lesson_panel::END_LABEL;
 use image_cloud_client::web::dashboard::{self, DashboardServer};
 
 use crate::cluster::local_cluster::LocalClusterError;
+use crate::cluster::print_failure::print_failure;
 use crate::console::terminal::error_reason;
 use crate::console::{interrupt, terminal};
 use crate::record::run_directory;
@@ -84,7 +84,7 @@ pub async fn run(arguments: LessonArguments) -> ExitCode {
     match run_command(&arguments).await {
         Ok(code) => ExitCode::from(code),
         Err(error) => {
-            diagnostic!("{}", format_multiline_error(format_args!("{error:#}")));
+            print_failure(&error);
             wait_for_diagnostics();
             ExitCode::from(if error.is::<LocalClusterError>() { exit_code::UNAVAILABLE } else { exit_code::FAILURE })
         }

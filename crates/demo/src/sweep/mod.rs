@@ -32,10 +32,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use image_cloud_base::cli::{format_error, format_warning};
+use image_cloud_base::cli::{format_multiline_error, format_warning};
 use image_cloud_base::diagnostic;
 use image_cloud_base::exit_code;
 use image_cloud_base::output::print_result;
+use image_cloud_base::terminal::one_line;
 use image_cloud_base::time::{now, unix_millis};
 
 use self::measurements::RunMeasurements;
@@ -235,7 +236,7 @@ fn print_outcome(sweep: &Sweep, outcome: &RunOutcome, run_path: &Path, progress:
     if ended_with_error(sweep, outcome) {
         let error = child::last_error(run_path).unwrap_or_else(|| "the run did not write a report".to_owned());
         let log = run_path.join(child::LOG_FILE);
-        progress.println(&format_error(format!("{error}; hint: see {}", log.display())));
+        progress.println(&format_multiline_error(format!("{error}; hint: see {}", one_line(log.display()))));
     }
 }
 

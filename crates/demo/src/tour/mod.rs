@@ -9,14 +9,13 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
-use image_cloud_base::cli::format_multiline_error;
-use image_cloud_base::diagnostic;
 use image_cloud_base::exit_code;
 use image_cloud_base::output::{print_result, wait_for_diagnostics};
 use image_cloud_base::time::unix_millis;
 use image_cloud_client::keystore::KeyStore;
 
 use crate::cluster::local_cluster::LocalClusterError;
+use crate::cluster::print_failure::print_failure;
 use crate::cluster::scripted_cluster::ScriptedCluster;
 use crate::console::{interrupt, terminal};
 use crate::record::run_directory;
@@ -56,7 +55,7 @@ pub async fn run(arguments: TourArguments) -> ExitCode {
     match run_tour(&arguments).await {
         Ok(code) => ExitCode::from(code),
         Err(error) => {
-            diagnostic!("{}", format_multiline_error(format_args!("{error:#}")));
+            print_failure(&error);
             wait_for_diagnostics();
             ExitCode::from(if error.is::<LocalClusterError>() { exit_code::UNAVAILABLE } else { exit_code::FAILURE })
         }
