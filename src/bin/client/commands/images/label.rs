@@ -10,7 +10,7 @@ use image_cloud_base::time::now;
 use image_cloud_base::units::parse::integer_parser;
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::sharing::UserSession;
-use image_cloud_client::sharing::batch::{PlannedImage, Turn, file_name, is_sealed_input, read_original};
+use image_cloud_client::sharing::batch::{PlannedImage, Turn, file_name, is_pipe, is_sealed_input, read_original};
 use image_cloud_client::sharing::output_file::prefixed_png_name;
 use image_cloud_client::{Cluster, Job, JobOutput, JobSpec};
 use tokio::sync::OnceCell;
@@ -61,7 +61,7 @@ pub async fn run(
     let outputs = output.resolve(&batch.inputs, directory_in_hint)?;
     let names = to.iter().flat_map(|list| list.split([',', ';']));
     let label = ImageLabel { usernames: names.map(|name| name.trim().to_owned()).collect(), quota: *quota };
-    let has_default_output = batch.inputs.is_single() && output.output.is_none();
+    let is_single = batch.inputs.is_single();
     let labeler = Labeler { cluster: target.open()?, label, identity: user, session: OnceCell::new() };
     labeler.connect().await?;
 
@@ -80,7 +80,9 @@ pub async fn run(
 
         // Images are labeled concurrently but saved in input order, so that every run gives them the same file names.
         turn.wait().await;
-        let name = if has_default_output { DEFAULT_OUTPUT.into() } else { labeled_name(input) };
+        // A pipe has no name of its own.
+        let has_default_name = is_single && (output.output.is_none() || is_pipe(input));
+        let name = if has_default_name { DEFAULT_OUTPUT.into() } else { labeled_name(input) };
         let saved_file = outputs.save(&name, &labeled.image)?;
         let written = WrittenImage {
             input,
