@@ -705,8 +705,9 @@ fn format_choices(clusters: &[KnownCluster], store: Option<&KeyStore>) -> Vec<St
     clusters.iter().map(|cluster| cluster.format_choice(store)).collect()
 }
 
+/// Parses stored URLs, which may omit a default port. An invalid one is kept, so that using it reports the error.
 fn to_addresses(urls: &[String]) -> Vec<NodeAddress> {
-    urls.iter().map(|url| NodeAddress { node: None, url: url.clone() }).collect()
+    urls.iter().map(|url| url.parse().unwrap_or_else(|_| NodeAddress { node: None, url: url.clone() })).collect()
 }
 
 /// Whether the token in `directory` is the same as that in `other`, or was stored later.
