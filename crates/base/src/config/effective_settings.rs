@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-use crate::terminal::one_line;
 use serde::Serialize;
 use toml::{Table, Value};
 
 use super::file::{ClusterConfig, ConfigError};
+use crate::terminal::one_line;
 
 /// A setting's value and its origin.
 #[derive(Clone, Debug, PartialEq, Serialize)]

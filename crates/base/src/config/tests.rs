@@ -140,6 +140,7 @@ fn unknown_key_error_includes_line() {
 fn error_names_its_position_and_cause() {
     for (line, column, cause) in [
         ("data\u{a0}= \"data\"", 5, "U+00A0"),
+        ("d\0a\0t\0a\0", 9, "save the file as UTF-8"),
         ("data = “data”", 8, "U+201C"),
         ("data = \"data”", 14, "U+201D"),
         ("\u{200b}data = \"data\"", 1, "U+200B"),

@@ -47,6 +47,9 @@ fn find_hint(line: &str, reason: &str) -> Option<String> {
     if reason.contains("escaped value") || reason.contains("unicode value") {
         return Some(r"put a value with backslashes in single quotes, e.g. 'C:\data'".to_owned());
     }
+    if line.contains('\0') {
+        return Some("save the file as UTF-8, because a part of it has another encoding".to_owned());
+    }
     let without_comment = line.split('#').next()?;
     if let Some(character) = without_comment.chars().find(|character| is_lookalike(*character)) {
         let code_point = u32::from(character);
@@ -65,6 +68,6 @@ fn find_hint(line: &str, reason: &str) -> Option<String> {
 /// Whether `character` is invisible, or looks like a space or a quote. Web pages and word processors insert these.
 fn is_lookalike(character: char) -> bool {
     let is_unusual_space = character.is_whitespace() && !character.is_ascii();
-    let is_invisible = matches!(character, '\0' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}');
+    let is_invisible = matches!(character, '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}');
     is_unusual_space || is_invisible || TYPOGRAPHIC_QUOTES.contains(&character)
 }

@@ -151,7 +151,6 @@ pub struct DemoArguments {
     pub no_page: bool,
 }
 
-/// Parses a threshold. Clap prints the error, so its hint must already be on a separate line.
 fn parse_clients(text: &str) -> Result<u32, String> {
     // A leading zero is what a thousands separator leaves behind: `1,050` arrives as `1` and `050`.
     if text.len() == 3 && text.starts_with('0') {
@@ -160,6 +159,7 @@ fn parse_clients(text: &str) -> Result<u32, String> {
     integer_parser(1..=MAX_CLIENTS)(text)
 }
 
+/// Parses a threshold. Clap prints the error, so its hint must already be on a separate line.
 fn parse_threshold(text: &str) -> Result<MetricThreshold, String> {
     text.parse().map_err(split_hints)
 }

@@ -220,7 +220,8 @@ where
 fn explain_payload_error(error: Error, max_bytes: usize, value_bytes: usize) -> Error {
     if error.as_response_error().status_code() == StatusCode::PAYLOAD_TOO_LARGE {
         let ApiError(mut problem) = error::payload_error(&PayloadError::Overflow, max_bytes);
-        problem.detail += &format!("; hint: send at most {value_bytes} bytes of values per request (limits.value_kib)");
+        problem.detail +=
+            &format!("; hint: send less at once, or raise limits.value_kib, which allows {value_bytes} bytes");
         return ApiError(problem).into();
     }
     match error.as_error::<PayloadError>() {

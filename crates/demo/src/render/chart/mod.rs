@@ -211,6 +211,7 @@ impl Canvas {
         )
     }
 
+    /// `earlier_run.rs` recognizes a saved chart by the start of this text.
     fn root_attributes(&self) -> String {
         format!(
             "xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {FILE_WIDTH} {}\" role=\"img\" aria-label=\"{}\"",
