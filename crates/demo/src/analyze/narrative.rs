@@ -368,7 +368,7 @@ fn coordinator_throughout(failure: &NodeFailureReport, report: &LoadTestReport) 
 /// Reports a run without requests, failed writes, and a failure during which no response arrived for a second.
 pub(crate) fn warnings(report: &LoadTestReport) -> impl Iterator<Item = String> {
     let mut sentences = Vec::new();
-    if report.totals.requests == 0 && !report.run.partial && !report.conditions.warm_up().is_zero() {
+    if report.has_only_warm_up() {
         sentences.push("No request started after the warm-up, so use a longer --duration.".to_owned());
     }
     let failure_periods = report.periods.iter().filter(|period| period.failed.is_some());

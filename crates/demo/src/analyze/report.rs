@@ -120,6 +120,11 @@ impl LoadTestReport {
         self.generator_limits.iter().any(|limit| limit.name == "paused")
     }
 
+    /// Returns whether the warm-up's requests outlasted the whole run, so that no request was measured.
+    pub(crate) fn has_only_warm_up(&self) -> bool {
+        self.totals.requests == 0 && !self.run.partial && !self.conditions.warm_up().is_zero()
+    }
+
     pub(crate) fn utilization(&self) -> Option<&Utilization> {
         self.concurrency.as_ref().map(|concurrency| &concurrency.utilization)
     }

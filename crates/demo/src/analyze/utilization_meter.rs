@@ -29,6 +29,7 @@ const MIN_MEASURED_MS: f64 = 450.0;
 
 /// A node that failed and was up for less than both of these counts as down for the whole period.
 const MIN_UPTIME_MS: f64 = 2.0 * MIN_MEASURED_MS;
+/// In a run of a second or two, the time above can be most of the period. A quarter is clearly less than that.
 const MIN_UPTIME_SHARE: f64 = 0.25;
 
 const NO_OUTAGES: &[Outage] = &[];

@@ -223,7 +223,7 @@ fn describes_state(event: &NodeEvent) -> bool {
 }
 
 pub(crate) fn exit_code(arguments: &DemoArguments, report: &RunReport, all_recovered: bool) -> u8 {
-    if report.additions.replicas.are_different() {
+    if report.additions.replicas.are_different() || report.has_only_warm_up() {
         return exit_code::FAILURE;
     }
     if !report.meets_thresholds() {
@@ -275,6 +275,16 @@ mod tests {
             report.base.totals.failed = 1;
             report.base.totals.wrong = wrong;
             assert_eq!(exit_code(&parse_arguments(&["--threshold", threshold]), &report, true), code, "{threshold}");
+        }
+    }
+
+    #[test]
+    fn run_fails_if_no_request_started_after_its_warm_up() {
+        for (requests, code) in [(0, 1), (1, 0)] {
+            let mut report = RunReport::default();
+            report.base.conditions.warm_up_s = Some(1.0);
+            report.base.totals.requests = requests;
+            assert_eq!(exit_code(&parse_arguments(&[]), &report, true), code);
         }
     }
 

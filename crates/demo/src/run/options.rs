@@ -63,7 +63,7 @@ const EXIT_CODES: &str = "\
 Exit codes:
   0         success
   1         a request failed, a response was incorrect, the replicas differ,
-            or a machine was lost
+            a machine was lost, or no request started after the warm-up
   2         usage error
   3         run not found
   4         cluster or machine unavailable
