@@ -46,48 +46,59 @@
 //! # }
 //! ```
 //!
-//! Module paths from earlier releases, such as `image_cloud::client::people`, still compile but are not documented.
+//! # Stability
+//!
+//! Later releases keep the items that this documentation shows. Their signatures also mention types without a page
+//! here, such as `ClusterIdentityResponse`. You can import those from `image_cloud` too, but their fields and methods
+//! may change.
 
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
-mod compat;
+mod signature_types;
 
 #[doc(hidden)]
-pub use compat::*;
+pub use signature_types::*;
 
 // Cluster access and jobs.
 pub use image_cloud_base::id::{NodeId, RequestId};
 pub use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
+pub use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+pub use image_cloud_base::protocol::user::UnixMillis;
 pub use image_cloud_client::api::new_request_id;
+pub use image_cloud_client::jobs::PlacementPolicy;
 pub use image_cloud_client::{
     ClientCredentials, ClientError, ClientSettings, Cluster, Job, JobError, JobOutput, JobSpec, JobTimes, LinkStatus,
-    NodeAddress, NodeRequestError,
+    NodeAddress, NodeRequestError, SimulatedFailureTarget,
 };
 
 // The key-value store.
 pub use image_cloud_base::protocol::kv::{
     KvAtomicBatch, KvBatchOperation, KvBulkItemResult, KvBulkRequestItem, KvWriteResponse,
 };
+pub use image_cloud_base::protocol::ledger::KvOperationResult;
 pub use image_cloud_client::{KvWatchStream, ReadConsistency, VersionedValue};
 
 // Monitoring.
+pub use image_cloud_base::id::Term;
 pub use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus};
 pub use image_cloud_client::NodeStatusResult;
 pub use image_cloud_client::observe::{ClusterObserver, ClusterOverview, ClusterPollResult};
 
 // Sharing.
-pub use image_cloud_client::keystore::KeyStore;
-pub use image_cloud_client::p2p::{IncomingOffer, P2pHttpClients, fetch};
+pub use image_cloud_base::config::secrets::{Passphrase, SecretsError};
+pub use image_cloud_base::id::{ImageId, UserId};
+pub use image_cloud_client::keystore::{KeyStore, PassphrasePrompt, ViewLeaseError};
+pub use image_cloud_client::p2p::{DownloadProgressFn, IncomingOffer, P2pHttpClients, P2pTransferError, fetch};
 pub use image_cloud_client::sharing::albums::AlbumEdit;
-pub use image_cloud_client::sharing::output_file::OutputDestination;
+pub use image_cloud_client::sharing::output_file::{OutputDestination, OutputWriteError, OverwritePolicy};
 pub use image_cloud_client::sharing::{
     AlbumRemoval, ClusterStorage, ImageSource, LinkChange, LinkRecipient, OpenedImage, RegistrationOptions,
-    SealedImageFile, SentOffer, ShareError, ShareEvent, ShareFailure, ShareOptions, ShareOutcome, ShareRequest,
-    ShareWarning, SharedImage, SharedLink, SharingError, UserSession, register,
+    SealedImageFile, SentOffer, ShareError, ShareEvent, ShareEventFn, ShareFailure, ShareLinkOptions, ShareOptions,
+    ShareOutcome, ShareRequest, ShareWarning, SharedImage, SharedLink, SharingError, UserSession, register,
 };
 
 // Local image processing.
 pub use image_cloud_image::{
-    ClusterId, ClusterKey, DataKey, ImageError, ImageNonce, ImageSizeLimits, PreviewKind, SealKeys, UnsealedImage,
-    decrypt_image, encrypt_image, read_label,
+    ClusterId, ClusterKey, DataKey, ImageError, ImageFileFormat, ImageNonce, ImageSizeLimits, KeyId, PreviewKind,
+    SealKeys, UnsealedImage, decrypt_image, encrypt_image, read_label,
 };

@@ -11,7 +11,6 @@ mod client;
 mod cluster_key_rotation;
 mod completions;
 mod env_config;
-mod events;
 mod http_conformance;
 mod invalid_input;
 mod join_codes;

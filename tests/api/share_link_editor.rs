@@ -33,7 +33,7 @@ async fn edits_change_thumbnails_views_and_expiry() {
         [1, 2].map(|seed| ShareLinkImageCopy::from_original("a.png", test_png(seed).into(), false, &limits).unwrap());
     let thumbnail = |kind| copies[0].thumbnail(kind).unwrap().to_vec();
     let until = UnixMillis(alice.about.now.0 + 3_600_000);
-    let options = ShareLinkOptions { name: "Grandma".to_owned(), views: None, until };
+    let options = ShareLinkOptions::new("Grandma", None, until);
     let visitor =
         ShareLinkClient::new(&fixture, &alice.create_share_link(&options, &copies, &limits).await.unwrap().url);
     let link = alice.share_links().await.unwrap().remove(0);

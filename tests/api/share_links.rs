@@ -143,8 +143,6 @@ async fn link_expires_and_link_port_does_not_expose_api() {
     let url = fixture.run_client("share @photo.png --link Grandma --expires 3s --user alice").await.1;
     let status = testkit::http::get(format!("{}api/v1/status", url.split_once('#').unwrap().0)).await.unwrap();
     assert!(status.text().await.unwrap().starts_with("<!doctype html>"));
-    let script = testkit::http::get(format!("{}script.js", url.split_once('#').unwrap().0)).await;
-    assert!(script.unwrap_err().is_redirect(), "an older page's request must return to the proxy");
     let link = ShareLinkClient::new(&fixture, &url);
     testkit::wait_for("the link has expired", async || {
         // The ledger's clock advances with each write.

@@ -213,7 +213,7 @@ fn find_rust_files(directory: &Path) -> Vec<PathBuf> {
 
 static MODULES: LazyLock<Vec<SourceModule>> = LazyLock::new(load_modules);
 
-/// Loads every module below [`SOURCE_ROOTS`], except tests and the forwarders in `deprecated.rs`.
+/// Loads every module below [`SOURCE_ROOTS`], except tests.
 fn load_modules() -> Vec<SourceModule> {
     let mut modules = Vec::new();
     for (crate_name, directory) in SOURCE_ROOTS {
@@ -234,8 +234,7 @@ fn load_modules() -> Vec<SourceModule> {
             modules.push(SourceModule { path, code });
         }
     }
-    let is_exempt =
-        |segment: &String| segment.ends_with("tests") || ["test_fixtures", "deprecated"].contains(&&**segment);
+    let is_exempt = |segment: &String| segment.ends_with("tests") || segment == "test_fixtures";
     modules.retain(|module| !module.path.iter().any(is_exempt));
     modules
 }
@@ -424,10 +423,6 @@ fn tests_start_only_system_tools_without_the_test_kit() {
     // In two parts, so that this test does not find itself.
     let constructor = concat!("Command", "::new(");
     for file in find_rust_files(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests")) {
-        // This is a user's program, which `cargo test` only compiles.
-        if file.ends_with("released/library.rs") {
-            continue;
-        }
         for arguments in read(&file).split(constructor).skip(1) {
             let is_system_tool = SYSTEM_TOOLS.iter().any(|tool| arguments.starts_with(&format!("{tool:?}")));
             assert!(is_system_tool, "{}: start programs with testkit::program::Program", file.display());

@@ -20,8 +20,6 @@ mod raft_simulation;
 mod raft_storage;
 mod released_formats;
 #[rustfmt::skip]
-mod released_paths;
-mod released_traits;
 mod slow_disks;
 mod slow_links;
 mod write_history;

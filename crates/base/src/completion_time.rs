@@ -159,20 +159,6 @@ pub enum PlacementReason {
     Trial,
 }
 
-impl PlacementReason {
-    /// A phrase that follows the node's name.
-    // Only released programs call this. Nodes print an `ExplainedChoice`.
-    pub fn description(self) -> &'static str {
-        match self {
-            PlacementReason::OnlyCandidate => "no other node is available",
-            PlacementReason::FinishesSooner => "it would finish sooner",
-            PlacementReason::LessLoaded => "it is less loaded",
-            PlacementReason::Turn => "it has its turn",
-            PlacementReason::Trial => "it was slow, and is measured again",
-        }
-    }
-}
-
 /// The node for a job.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]

@@ -23,33 +23,10 @@ macro_rules! verbose {
     };
 }
 
-/// Keeps the old names of renamed methods working. Each entry declares a public method that calls the new one:
-///
-/// ```text
-/// async fn old(self: &Self, id: u64) -> bool => new.await;
-/// ```
-///
-/// The methods are deprecated. If the list starts with `hidden:`, they are hidden from the documentation instead.
-// Both rules match the same list of entries, and differ only in the attribute that they add. In the example above,
-// `$head` is `async fn old`, `$name: $type` is each parameter, `$output` is `bool`, and `$await` is `await`.
-#[macro_export]
-macro_rules! forward {
-    (hidden: $($($head:ident)+ ($($name:ident: $type:ty),*) $(-> $output:ty)? => $new:ident $(.$await:tt)?;)*) => {$(
-        #[doc(hidden)]
-        pub $($head)+($($name: $type),*) $(-> $output)? { Self::$new($($name),*)$(.$await)? }
-    )*};
-    ($($($head:ident)+ ($($name:ident: $type:ty),*) $(-> $output:ty)? => $new:ident $(.$await:tt)?;)*) => {$(
-        #[deprecated = concat!("renamed to `", stringify!($new), "`")]
-        pub $($head)+($($name: $type),*) $(-> $output)? { Self::$new($($name),*)$(.$await)? }
-    )*};
-}
-
 pub mod buffers;
 pub mod cli;
 pub mod completion_time;
 pub mod config;
-#[doc(hidden)]
-pub mod deprecated;
 pub mod dns;
 pub mod exit_code;
 pub mod fs;

@@ -21,8 +21,6 @@
 extern crate image_cloud_base;
 
 pub mod api;
-#[doc(hidden)]
-pub mod deprecated;
 pub mod jobs;
 pub mod joining;
 pub mod keystore;

@@ -1,11 +1,11 @@
 //! The coordinator's job placement: assigns each job to the Active node that is expected to complete it first.
 //!
 //! A client *announces* its jobs to the coordinator, which picks a node for each one with
-//! [`place_job`]. [`image_cloud_base::completion_time`] predicts the completion times from two
+//! [`NodeLoadTable::place`]. [`image_cloud_base::completion_time`] predicts the completion times from two
 //! sources:
 //!
-//! - A node's heartbeats *report* its *backlog* (its queued and running jobs) and its speed. Nodes that report only
-//!   their load, as in a cluster that runs an older release, count as equally fast.
+//! - A node's heartbeats *report* its *backlog* (its queued and running jobs) and its speed. Nodes that have not
+//!   reported a speed yet count as equally fast.
 //! - The announcement carries *hints*: what the client knows about each node, such as the speed of its network link.
 //!
 //! The size of a job is called its *work*, and a node's measured time per job is its *service time*. A job is *open*
@@ -29,9 +29,7 @@ mod pending;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use image_cloud_base::completion_time::{
-    Candidate, Choice, CompletionModel, ExplainedChoice, JobSize, PlacementReason,
-};
+use image_cloud_base::completion_time::{Candidate, CompletionModel, ExplainedChoice, JobSize, PlacementReason};
 use image_cloud_base::id::{NodeId, NodeLoad};
 use image_cloud_base::load_formula;
 use image_cloud_base::protocol::load::{JobWork, ServiceTime, WorkReport};
@@ -92,51 +90,10 @@ pub enum JobPlacementInput {
     Nodes(BTreeSet<NodeId>),
     /// A node is suspected of having failed.
     Lost(NodeId),
-    /// Places a job of unknown size. Only released programs send this.
-    Place,
     /// Imports another coordinator's table, including its pending placements, from a `StateSync`.
     Adopt(Vec<PlacementLoadEntry>),
     /// A node's backlog and speed. Supplements the node's latest `Report`, and is valid until the next one.
     Work(NodeId, WorkReport),
-    /// Places a job of the given size. Only released programs send this.
-    PlaceWork(JobWork),
-}
-
-/// The result of `Place` or `PlaceWork`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum JobPlacementEffect {
-    /// The job is assigned to this node.
-    Placed(NodeId),
-    /// No node is Active.
-    NoActiveNode,
-}
-
-/// Places one job of an announcement. The job is added to the client's open jobs in `hints`, so that it counts when the
-/// announcement's next job is placed. Returns `None` if no node is Active.
-// This is a free function, because the library exports every method of the table.
-pub fn place_job(
-    table: &mut NodeLoadTable,
-    now: MonotonicTime,
-    job: JobSize,
-    hints: &mut PlacementHints,
-) -> Option<ExplainedChoice> {
-    let JobPlacementSettings { arrival_limit: pending_ttl, uncovered_limit: max_pending } = table.settings;
-    let model = table.completion_model();
-    for (node, entry) in &mut table.nodes {
-        entry.pending.remove_older_than(now - pending_ttl);
-        entry.record_jobs_ended_hint(hint_for(hints, *node).jobs_ended);
-    }
-
-    let explained = table.choose(now, &model, job, hints)?;
-    let node = explained.choice.node;
-
-    let entry = table.nodes.entry(node).or_default();
-    entry.record_placement(now, job.work, max_pending);
-    if let Some(hint) = hints.nodes.iter_mut().find(|hint| hint.node == node) {
-        hint.open_jobs = hint.open_jobs.saturating_add(1);
-        hint.open_work = JobWork(hint.open_work.0.saturating_add(job.work.0));
-    }
-    Some(explained)
 }
 
 impl NodeLoadTable {
@@ -145,8 +102,8 @@ impl NodeLoadTable {
         NodeLoadTable { settings, nodes: BTreeMap::new() }
     }
 
-    /// Processes one input and returns the resulting effects. Only `Place` and `PlaceWork` return one.
-    pub fn step(&mut self, now: MonotonicTime, input: JobPlacementInput) -> Vec<JobPlacementEffect> {
+    /// Updates the table.
+    pub fn step(&mut self, now: MonotonicTime, input: JobPlacementInput) {
         match input {
             JobPlacementInput::Report { node, state, load, workers, jobs_accepted } => {
                 let entry = self.nodes.entry(node).or_default();
@@ -165,24 +122,29 @@ impl NodeLoadTable {
                 }
             }
             JobPlacementInput::Adopt(entries) => self.adopt(now, entries),
-            JobPlacementInput::Place => {
-                let work = self.completion_model().mean_work();
-                return vec![self.place_without_hints(now, work)];
-            }
-            JobPlacementInput::PlaceWork(work) => return vec![self.place_without_hints(now, work)],
         }
-        Vec::new()
     }
 
-    /// Places one job of an announcement, and returns only the choice.
-    #[doc(hidden)]
-    pub fn place_with_reason(
-        &mut self,
-        now: MonotonicTime,
-        job: JobSize,
-        hints: &mut PlacementHints,
-    ) -> Option<Choice<NodeId>> {
-        place_job(self, now, job, hints).map(|explained| explained.choice)
+    /// Places one job of an announcement. The job is added to the client's open jobs in `hints`, so that it counts when the
+    /// announcement's next job is placed. Returns `None` if no node is Active.
+    pub fn place(&mut self, now: MonotonicTime, job: JobSize, hints: &mut PlacementHints) -> Option<ExplainedChoice> {
+        let JobPlacementSettings { arrival_limit: pending_ttl, uncovered_limit: max_pending } = self.settings;
+        let model = self.completion_model();
+        for (node, entry) in &mut self.nodes {
+            entry.pending.remove_older_than(now - pending_ttl);
+            entry.record_jobs_ended_hint(hint_for(hints, *node).jobs_ended);
+        }
+
+        let explained = self.choose(now, &model, job, hints)?;
+        let node = explained.choice.node;
+
+        let entry = self.nodes.entry(node).or_default();
+        entry.record_placement(now, job.work, max_pending);
+        if let Some(hint) = hints.nodes.iter_mut().find(|hint| hint.node == node) {
+            hint.open_jobs = hint.open_jobs.saturating_add(1);
+            hint.open_work = JobWork(hint.open_work.0.saturating_add(job.work.0));
+        }
+        Some(explained)
     }
 
     /// Returns the best node for a job.
@@ -428,7 +390,7 @@ mod tests {
 
     fn place_one(placement: &mut NodeLoadTable, now: MonotonicTime) -> Option<NodeId> {
         let job = JobSize { work: JobWork(1000), bytes: 1000 };
-        let choice = placement.place_with_reason(now, job, &mut PlacementHints::default())?;
+        let choice = placement.place(now, job, &mut PlacementHints::default())?.choice;
         Some(choice.node)
     }
 
@@ -509,7 +471,7 @@ mod tests {
         let job = JobSize { work: JobWork(1000), bytes: 1000 };
         let hints = PlacementHints { nodes: vec![hint], ..PlacementHints::default() };
         [hints, PlacementHints::default()]
-            .map(|mut hints| placement.place_with_reason(MonotonicTime(5), job, &mut hints).unwrap().node.0)
+            .map(|mut hints| placement.place(MonotonicTime(5), job, &mut hints).unwrap().choice.node.0)
     }
 
     #[test]
@@ -530,15 +492,6 @@ mod tests {
     }
 
     #[test]
-    fn released_inputs_still_place_jobs() {
-        for input in [JobPlacementInput::Place, JobPlacementInput::PlaceWork(JobWork(1000))] {
-            assert_eq!(table([]).step(MonotonicTime(5), input.clone()), [JobPlacementEffect::NoActiveNode]);
-            let mut placement = table([report(1, 4.0, 0), report(2, 0.0, 0)]);
-            assert_eq!(placement.step(MonotonicTime(5), input), [JobPlacementEffect::Placed(NodeId(2))]);
-        }
-    }
-
-    #[test]
     fn adopted_table_keeps_pending_placements() {
         let mut old_table = table([report(1, 0.0, 0), report(2, 0.0, 0)]);
         place(&mut old_table, 4);
@@ -556,7 +509,7 @@ mod tests {
         let hint = NodeHint { node: NodeId(1), ..NodeHint::default() };
         let mut hints = PlacementHints { nodes: vec![hint], ..PlacementHints::default() };
         for work in [300, 600, 1200, 2400] {
-            placement.place_with_reason(now, JobSize { work: JobWork(work), bytes: 7 }, &mut hints).unwrap();
+            placement.place(now, JobSize { work: JobWork(work), bytes: 7 }, &mut hints).unwrap();
         }
         assert_eq!((hints.nodes[0].open_jobs, hints.nodes[0].open_work), (4, JobWork(4500)));
         let backlog = placement.nodes[&NodeId(1)].estimated_backlog();

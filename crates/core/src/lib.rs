@@ -10,7 +10,6 @@
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 pub mod blob_lifecycle;
-mod deprecated;
 pub mod disk_headroom;
 pub mod election;
 pub mod external_load;

@@ -113,7 +113,6 @@ fn command() -> Command {
     let about = DemoArguments::command().get_about().cloned().unwrap_or_default();
     let command = RunSpec::augment_args(Command::new("demo")).about(about);
     let command = with_headings(flags::with_lists(command), help::HEADINGS);
-    let command = command.mut_subcommand("compare", flags::with_comparison_output);
     with_generators(command.subcommand(MergeArguments::command()))
 }
 
@@ -146,9 +145,8 @@ fn run_subcommand(name: &str, subcommand: &ArgMatches, matches: &ArgMatches) -> 
             build_runtime().block_on(lesson::run(lesson))
         }
         DemoSubcommand::Compare(runs) => {
-            let out = subcommand.get_one::<PathBuf>("out");
-            let _lock = lock_output(out)?;
-            ExitCode::from(sweep::comparison::run(&runs, out.map(PathBuf::as_path))?)
+            let _lock = lock_output(runs.out.as_ref())?;
+            ExitCode::from(sweep::comparison::run(&runs)?)
         }
     })
 }

@@ -12,7 +12,6 @@ pub(crate) mod side;
 use std::path::{Path, PathBuf};
 
 use image_cloud_base::cli::print_warning;
-use serde::{Deserialize, Deserializer, de};
 
 use self::rows::Row;
 use self::side::Side;
@@ -44,43 +43,21 @@ pub struct CompareArguments {
     /// Run to compare with the baseline
     #[arg(value_name = "RUN_B")]
     pub after: PathBuf,
-}
-
-/// The report of a run to compare.
-#[derive(Clone, Debug)]
-pub struct ComparedRunReport(RunReport);
-
-impl<'de> Deserialize<'de> for ComparedRunReport {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let json = Deserialize::deserialize(deserializer)?;
-        let report = reader::parse_report(json).map_err(de::Error::custom)?;
-        Ok(ComparedRunReport(report))
-    }
+    /// Also write an HTML report and SVG charts to this directory
+    #[arg(long, value_name = "DIR")]
+    pub out: Option<PathBuf>,
 }
 
 /// Reads a report, given its run directory or the file itself. Prints a warning for each damaged file.
 ///
 /// # Errors
 /// Fails if the report is missing, corrupt or has a different schema version.
-// Only released programs call this. It is not in `deprecated.rs`, because it needs private fields.
-pub fn read_report(run: &Path) -> Result<ComparedRunReport, RecordedRunError> {
-    read_and_warn(run).map(ComparedRunReport)
-}
-
 pub(crate) fn read_and_warn(run: &Path) -> Result<RunReport, RecordedRunError> {
     let (report, warnings) = reader::read_report(run)?;
     for warning in &warnings {
         print_warning(warning);
     }
     Ok(report)
-}
-
-/// Formats one row per metric, followed by the conditions that differ, and what limits the verdicts.
-// Only released programs call this. It is not in `deprecated.rs`, because it needs private fields.
-pub fn format_comparison(before: &ComparedRunReport, after: &ComparedRunReport) -> String {
-    let before = Side::single("RUN_A".to_owned(), before.0.clone());
-    let after = Side::single("RUN_B".to_owned(), after.0.clone());
-    Comparison::of([&before, &after]).to_text()
 }
 
 /// What both the terminal and the page show.
@@ -157,7 +134,7 @@ mod tests {
         let mut old = serde_json::to_value(sample_report()).unwrap();
         let mut new = old.clone();
         old.as_object_mut().unwrap().remove("conditions");
-        let parse = |json: &Value| reader::parse_report(json.clone()).unwrap();
+        let parse = |json: &Value| reader::report_file::parse_report(json.clone()).unwrap();
         let compare = |new: &Value| compare_single(parse(&old), parse(new));
         let nodes = |delays: [u64; 2]| delays.map(|delay| json!({"node": 1, "workers": 1, "delay_ms": delay}));
         new["conditions"] = json!({"duration_s": null, "placement": "load", "nodes": nodes([0, 0])});

@@ -89,11 +89,6 @@ pub(crate) fn format_estimate(time: std::time::Duration) -> String {
     }
 }
 
-/// Formats seconds since the load started, e.g. `t=+2.00 s`.
-pub fn format_offset(at_s: f64) -> String {
-    if at_s < 0.0 { "before the load".to_owned() } else { format!("t={at_s:+.2} s") }
-}
-
 /// Converts a wall-clock time to seconds since the load started. Negative before the load.
 pub fn seconds_since(start_unix_ms: u64, at_unix_ms: u64) -> f64 {
     (at_unix_ms as f64 - start_unix_ms as f64) / 1000.0

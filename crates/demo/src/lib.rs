@@ -21,8 +21,6 @@ pub mod cli;
 pub mod cluster;
 pub mod compare_runs;
 pub mod console;
-#[doc(hidden)]
-pub mod deprecated;
 pub mod format;
 pub mod lesson;
 pub mod load;

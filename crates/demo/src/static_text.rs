@@ -1,5 +1,4 @@
-//! Deserializes `&'static str` fields by interning their text. The fields are public API, so they cannot become
-//! `String`s.
+//! Deserializes `&'static str` fields by interning their text.
 //!
 //! Serde tries to borrow a field of type `&str` from the input. To prevent that, these fields spell their type
 //! `&'static core::primitive::str`.

@@ -11,15 +11,14 @@ use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_client::JobPlacementSource;
 
-use crate::analyze::in_memory::UnresponsivePeriod;
-use crate::analyze::report::LoadTestReport;
+use crate::analyze::failure::NodeFailureReport;
+use crate::analyze::report::{LoadTestReport, ReportAdditions, RunReport};
 use crate::analyze::run_analysis::analyze;
-use crate::cluster::history::ClusterObservations;
+use crate::analyze::statistics::{RequestStatistics, StatisticsBuilder};
+use crate::cluster::history::{ClusterObservations, Silence};
 use crate::cluster::node_stats::{NodeReportRow, ResourceUsage};
 use crate::load::host_info::HostMachineSpecs;
-use crate::load::request_record::{
-    LoadRequestKind, LoadRequestOutcome, LoadRequestRecord, RequestAttemptRecord, in_completion_order,
-};
+use crate::load::request_record::{LoadRequestKind, LoadRequestOutcome, LoadRequestRecord, RequestAttemptRecord};
 use crate::load::verification_workers::VerificationStats;
 use crate::record::manifest::RunManifest;
 use crate::record::settings::{InputImageStats, LoadTestSettings, ToolVersion};
@@ -210,14 +209,43 @@ pub fn sample_report() -> LoadTestReport {
 
 pub fn build_report(
     events: &[NodeEvent],
-    unresponsive: &[UnresponsivePeriod],
+    silences: &[Silence],
     records: &[LoadRequestRecord],
     rate: Option<f64>,
 ) -> LoadTestReport {
     let mut manifest = manifest();
     manifest.run.rate = rate;
-    manifest.cluster.silences = unresponsive.iter().map(|period| (*period).into()).collect();
+    manifest.cluster.silences = silences.to_vec();
     analyze(&manifest, events, &in_completion_order(records))
+}
+
+/// Returns copies of `records` in order of completion.
+pub fn in_completion_order(records: &[LoadRequestRecord]) -> Vec<LoadRequestRecord> {
+    let mut sorted = records.to_vec();
+    sorted.sort_by_key(|record| record.finished);
+    sorted
+}
+
+pub fn statistics(records: &[LoadRequestRecord]) -> RequestStatistics {
+    let mut builder = StatisticsBuilder::default();
+    for record in &in_completion_order(records) {
+        builder.add(record);
+    }
+    builder.finish()
+}
+
+/// Returns the failures of a run, oldest first.
+pub fn failures(events: &[NodeEvent], silences: &[Silence], records: &[LoadRequestRecord]) -> Vec<NodeFailureReport> {
+    let mut manifest = RunManifest::default();
+    manifest.run.started_unix_ms = START_UNIX_MS;
+    manifest.cluster.silences = silences.to_vec();
+    analyze(&manifest, events, &in_completion_order(records)).failures
+}
+
+impl From<&LoadTestReport> for RunReport {
+    fn from(base: &LoadTestReport) -> RunReport {
+        RunReport::new(base.clone(), ReportAdditions::default())
+    }
 }
 
 /// Writes a run directory with its reports, as the demo does.

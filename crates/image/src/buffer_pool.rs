@@ -35,7 +35,8 @@ impl BufferPool {
     }
 
     /// Returns the total capacity of the pooled buffers, or 0 for a handle to the [`process_pool`].
-    pub fn pooled_bytes(&self) -> usize {
+    #[cfg(test)]
+    fn pooled_bytes(&self) -> usize {
         match &self.storage {
             Storage::Local { free_list, .. } => free_list.bytes(),
             Storage::ProcessWide => 0,

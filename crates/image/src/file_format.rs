@@ -10,6 +10,7 @@ use serde::Serialize;
 /// An image file format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "lowercase")]
+#[non_exhaustive]
 pub enum ImageFileFormat {
     /// Portable Network Graphics (ISO/IEC 15948).
     Png,

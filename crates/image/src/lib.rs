@@ -71,8 +71,6 @@ pub mod cluster_keys;
 mod color_space;
 pub mod cover;
 mod decode;
-#[doc(hidden)]
-pub mod deprecated;
 pub mod encrypt;
 pub mod error;
 pub mod file_format;

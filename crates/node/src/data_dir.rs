@@ -14,7 +14,6 @@ use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU16, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use image_cloud_base::config::max_supported_version;
 use image_cloud_base::fs::{Staging, create_private_directory, replace_file, sync_parent_directory};
@@ -26,6 +25,7 @@ use image_cloud_base::platform::fs::{
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::log_tail::LogTail;
 use image_cloud_base::protocol::status::StaleData;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -60,7 +60,6 @@ pub struct DataDir {
     version: AtomicU16,
     /// The open lock file, or `None` once [`DataDir::unlock_for_rename`] has closed it.
     ///
-    /// Not `parking_lot`'s mutex, which would remove `RefUnwindSafe` from this public type.
     lock_file: Mutex<Option<File>>,
 }
 
@@ -272,7 +271,7 @@ impl DataDir {
     /// there: if a node starts in the meantime, its own open lock file makes the rename fail.
     fn unlock_for_rename(&self) {
         if OPEN_FILES_PREVENT_DIRECTORY_RENAME {
-            *self.lock_file.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            *self.lock_file.lock() = None;
         }
     }
 
@@ -312,7 +311,7 @@ impl DataDir {
 
     /// Fails if the directory is no longer the one that this process locked.
     pub(crate) fn check_in_place(&self) -> Result<(), DataDirError> {
-        let lock_file = self.lock_file.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock_file = self.lock_file.lock();
         if lock_file.as_ref().is_some_and(|file| is_displaced(file, &self.path.join(LOCK_FILE))) {
             let error = io::Error::other(
                 "the directory or its lock file was deleted or moved while the node was running; hint: move it back \

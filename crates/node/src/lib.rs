@@ -27,8 +27,6 @@ pub mod cluster_upgrade;
 mod console;
 pub mod daemon;
 pub mod data_dir;
-#[doc(hidden)]
-pub mod deprecated;
 pub mod http;
 pub mod jobs;
 mod panic_injection;

@@ -152,10 +152,10 @@ pub enum ClientSubcommand {
     /// Rotate, export, import or reset keys
     Keys(keys::UserKeysArguments),
     /// Set a key
-    #[command(visible_alias = "write", aliases = ["store", "STORE"])]
+    #[command(visible_alias = "write", alias = "STORE")]
     Set(kv::KvSetArguments),
     /// Print the value of a key
-    #[command(visible_alias = "read", aliases = ["retrieve", "RETRIEVE"])]
+    #[command(visible_alias = "read", alias = "RETRIEVE")]
     Get(kv::KvGetArguments),
     /// Delete a key
     Delete(kv::KvDeleteArguments),

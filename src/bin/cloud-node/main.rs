@@ -70,15 +70,12 @@ struct NodeCli {
 #[derive(Subcommand)]
 enum NodeSubcommand {
     /// Start local nodes and restart any that crash
-    #[command(alias = "start")]
     Up(up::StartNodesArguments),
     /// Stop all or some local nodes
-    #[command(alias = "stop")]
     Down(down::StopNodesArguments),
     /// Restart nodes one at a time
     Restart(down::RestartNodesArguments),
     /// Check whether nodes accept requests and store all images; exit with code 4 if any does not
-    #[command(alias = "status")]
     Ready(ready::ReadinessCheckArguments),
     /// Move the local nodes to free ports, e.g. on a server that you share with others
     Ports(ports::MovePortsArguments),

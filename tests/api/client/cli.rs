@@ -246,10 +246,7 @@ fn json_mode_prints_errors_as_one_json_line() {
     let id = "07".repeat(16);
     let add = ["incr", "views", "--request-id", &id, "-o", "json"];
 
-    reject_kv_requests(ProblemDetails {
-        retry_after_ms: Some(50),
-        ..ProblemDetails::new(ProblemCode::NoQuorum, "no quorum")
-    });
+    reject_kv_requests(ProblemDetails::new(ProblemCode::NoQuorum, "no quorum").retry_after(50));
     let no_quorum = json!({"code": "no_quorum", "exit_code": 4, "retryable": true, "retry_after_ms": 50});
     check(&["get", "color", "--timeout", "300ms", "-o", "json"], no_quorum);
     reject_kv_requests(ProblemDetails::new(ProblemCode::OutcomeUnknown, "the outcome is unknown"));

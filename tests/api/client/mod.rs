@@ -226,8 +226,7 @@ async fn malformed_and_unreachable_nodes_are_skipped() {
 #[tokio::test(flavor = "multi_thread")]
 async fn busy_is_retried_with_same_id_after_retry_delay() {
     let nodes: [FakeNode; 1] = start_nodes();
-    let busy =
-        ProblemDetails { retry_after_ms: Some(60), ..ProblemDetails::new(ProblemCode::Busy, "32 jobs are queued") };
+    let busy = ProblemDetails::new(ProblemCode::Busy, "32 jobs are queued").retry_after(60);
     let busy = FakeUploadBehavior::Reject(Box::new(busy));
     nodes[0].configure(|script| script.uploads = [busy.clone(), busy].into());
     let start = now();
@@ -469,10 +468,8 @@ fn http_response(status: &str, body: &str) -> String {
 
 /// Returns a follower's redirect to the leader at this URL.
 fn redirect_response(leader: &str) -> String {
-    let problem = ProblemDetails {
-        leader: Some(leader.to_owned()),
-        ..ProblemDetails::new(ProblemCode::NotLeader, "node 2 is the leader")
-    };
+    let mut problem = ProblemDetails::new(ProblemCode::NotLeader, "node 2 is the leader");
+    problem.leader = Some(leader.to_owned());
     http_response("307 Temporary Redirect", &serde_json::to_string(&problem).unwrap())
 }
 

@@ -52,7 +52,7 @@ mod slow {
         assert_lifetime(&run_json_without_keys(&fixture, "invite").await["until"], start_ms, 7 * 24);
         let invitation = run_json_without_keys(&fixture, "invite --for 2h").await;
         assert_lifetime(&invitation["until"], start_ms, 2);
-        let read_only = run_json_without_keys(&fixture, "invite --metrics").await;
+        let read_only = run_json_without_keys(&fixture, "invite --read-only").await;
         assert_eq!(read_only["token"], fixture.cluster.admin_token().to_read_only().secret());
 
         write_private(&fixture.path("invitation"), invitation["invitation"].as_str().unwrap());

@@ -25,8 +25,6 @@ fn checklist_names_every_declared_input() {
             "on_stop",
             // load::added_load_diverts_jobs_and_is_explained
             "place_jobs",
-            // Simulator
-            "on_announcement",
         ],
     );
     assert_listed(

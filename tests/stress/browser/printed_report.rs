@@ -7,8 +7,8 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::membership::MAX_MEMBERS;
 use image_cloud_base::time::format_utc;
-use image_cloud_demo::analyze::report::LoadTestReport;
-use image_cloud_demo::render::html::render_html;
+use image_cloud_demo::analyze::report::{LoadTestReport, RunReport};
+use image_cloud_demo::render::html::render_run_report;
 use serde_json::json;
 use testkit::demo::{DemoSandbox, combined_output};
 use tokio::process::Command;
@@ -98,15 +98,15 @@ async fn run_of_any_size_can_be_handed_in() {
     let thresholds = " --threshold success_rate>=0.001".repeat(20);
     run_demo(&sandbox, &format!("--nodes 5 --down 1 --clients 4 --delay 100 --duration 2s{thresholds}")).await;
     let json = sandbox.report();
-    let mut report: LoadTestReport = serde_json::from_value(json.clone()).unwrap();
+    let mut report: RunReport = serde_json::from_value(json.clone()).unwrap();
     let date = format_utc(report.run.started_unix_ms);
 
     let browser = WebDriverBrowser::start().await;
     let command = json["command"].as_str().unwrap();
     assert_printable(&browser, &sandbox, "report", &[&date, command, "encryption", TIMELINE]).await;
 
-    enlarge(&mut report);
-    fs::write(sandbox.output_dir().join("report.html"), render_html(&report)).unwrap();
+    enlarge(&mut report.base);
+    fs::write(sandbox.output_dir().join("report.html"), render_run_report(&report)).unwrap();
     assert_printable(&browser, &sandbox, "large-report", &[&date, TIMELINE]).await;
 }
 

@@ -20,8 +20,7 @@ fn numbered_images(count: u64) -> Vec<(String, Vec<u8>)> {
 
 /// Publishes an album without previews, and returns its URL.
 async fn publish_album(owner: &UserSession, views: Option<u64>, images: Vec<(String, Vec<u8>)>) -> String {
-    let options =
-        ShareLinkOptions { name: "Grandma".to_owned(), views, until: UnixMillis(owner.about.now.0 + 3_600_000) };
+    let options = ShareLinkOptions::new("Grandma", views, UnixMillis(owner.about.now.0 + 3_600_000));
     let (mut editor, limits) = (owner.new_share_link(&options).await.unwrap(), ImageSizeLimits::default());
     editor.set_title(Some("<Seaside>"));
     for (name, file) in images {

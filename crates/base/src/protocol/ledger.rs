@@ -314,6 +314,7 @@ impl LedgerCommandResult {
 #[serde(rename_all = "snake_case")]
 #[serde(rename = "KvResult")]
 #[schema(as = KvResult)]
+#[non_exhaustive]
 pub enum KvOperationResult {
     /// The key was set.
     Put,

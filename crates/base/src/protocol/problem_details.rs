@@ -8,6 +8,7 @@ use crate::id::{NodeId, RequestId};
 /// A machine-readable error code. Each code maps to one HTTP status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
+#[non_exhaustive]
 pub enum ProblemCode {
     /// The request is malformed (400).
     BadRequest,
@@ -136,6 +137,7 @@ impl ProblemCode {
 /// The body of an error response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = Problem)]
+#[non_exhaustive]
 pub struct ProblemDetails {
     /// The RFC 9457 problem type, as `about:blank#code`.
     #[serde(rename = "type")]

@@ -54,6 +54,7 @@ pub struct NodeStatusResult {
 
 /// The target of a simulated failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum SimulatedFailureTarget {
     Node(NodeId),
     /// The confirmed coordinator at the time the command is sent.

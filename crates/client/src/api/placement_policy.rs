@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 /// the coordinator where to run a job, so the coordinator's count of placements omits those jobs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
 pub enum PlacementPolicy {
     /// By load: the coordinator chooses if asking it costs little time, and otherwise the client
     #[default]

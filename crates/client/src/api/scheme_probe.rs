@@ -53,7 +53,7 @@ fn probe_scheme(host: &str) -> Option<Scheme> {
 }
 
 /// Sends a plaintext liveness request and returns the connection, or `None` if no server is listening.
-pub(crate) fn send_liveness_probe(host: &str) -> Option<TcpStream> {
+fn send_liveness_probe(host: &str) -> Option<TcpStream> {
     let mut stream = connect(host)?;
     stream.set_read_timeout(Some(PROBE_TIMEOUT)).ok()?;
     // Send the request in a single write, because a second write would fail if the server closed the connection after

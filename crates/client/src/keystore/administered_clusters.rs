@@ -22,7 +22,41 @@ fn directory_name(cluster: ClusterId) -> String {
     format!("{}.admin", KeyStore::cluster_dir_name(cluster))
 }
 
+/// A cluster whose admin token is in the key store.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct AdministeredCluster {
+    /// The URLs of its members.
+    pub nodes: Vec<String>,
+    /// The directory with its `ca.pem` and `admin.token`.
+    pub directory: PathBuf,
+}
+
 impl KeyStore {
+    /// Returns the first of `clusters` that this machine administers and that responds, and updates its record. If
+    /// `urls` is not empty, only those addresses are tried. Blocks for up to two seconds per cluster.
+    ///
+    /// If no node responds, falls back to the first administered cluster whose record is the only one that lists any of
+    /// the tried addresses.
+    pub fn find_administered(
+        &self,
+        clusters: &[ClusterConnectionDetails],
+        urls: &[String],
+    ) -> Option<AdministeredCluster> {
+        let mut fallback = None;
+        for record in clusters {
+            let Some(directory) = self.admin_directory(record.cluster) else { continue };
+            let tried_urls = if urls.is_empty() { &record.nodes } else { urls };
+            if let Some(nodes) = self.refresh_member_urls(record, tried_urls) {
+                return Some(AdministeredCluster { nodes, directory });
+            }
+            if fallback.is_none() && is_only_cluster_at(tried_urls, record, clusters) {
+                fallback = Some(AdministeredCluster { nodes: record.nodes.clone(), directory });
+            }
+        }
+        fallback
+    }
+
     pub(crate) fn save_admin_files(
         &self,
         cluster: ClusterId,
@@ -65,6 +99,17 @@ impl KeyStore {
         }
         Some(updated.nodes)
     }
+}
+
+/// Whether the record of `candidate` lists one of `urls`, and no other record in `clusters` does.
+fn is_only_cluster_at(
+    urls: &[String],
+    candidate: &ClusterConnectionDetails,
+    clusters: &[ClusterConnectionDetails],
+) -> bool {
+    let lists_any_url = |cluster: &ClusterConnectionDetails| urls.iter().any(|url| cluster.nodes.contains(url));
+    let mut others = clusters.iter().filter(|cluster| *cluster != candidate);
+    lists_any_url(candidate) && !others.any(lists_any_url)
 }
 
 /// Returns the first of `urls` that responds, and its cluster's identity. The query runs on a separate thread, because

@@ -26,6 +26,7 @@ pub struct ViewLeaseStore<'a> {
 
 /// An error from using a lease.
 #[derive(Debug, Error)]
+#[non_exhaustive]
 pub enum ViewLeaseError {
     #[error(transparent)]
     Store(#[from] SecretsError),

@@ -21,6 +21,7 @@ use std::iter;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
+pub use administered_clusters::AdministeredCluster;
 pub(crate) use administered_clusters::query_identity;
 pub use image_catalog::{CatalogEntry, OriginalImageHash};
 pub use joined_clusters::require_single_cluster;

@@ -59,16 +59,8 @@ pub enum RunnerControlRequest {
     Kill(NodeId),
     /// Reports the state of each node.
     Status,
-}
-
-/// Every request that a runner understands. [`RunnerControlRequest`] is public, so it cannot get more variants.
-#[derive(Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum Request {
     /// Compares the nodes with the binary at this path. The response is a [`BuildComparison`] as one line of JSON.
     CompareBuild(OsString),
-    #[serde(untagged)]
-    Control(RunnerControlRequest),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -162,8 +154,7 @@ async fn handle_connection(stream: impl AsyncRead + AsyncWrite, runner: Arc<Node
     let runner = &runner;
     let execute = async move {
         let success = match serde_json::from_str(&request_json) {
-            Ok(Request::CompareBuild(program)) => send_comparison(runner, program.into(), &progress).await.is_ok(),
-            Ok(Request::Control(request)) => dispatch(runner, &request, &progress).await,
+            Ok(request) => dispatch(runner, &request, &progress).await,
             Err(error) => {
                 let message = format!(
                     "the runner cannot parse the request ({error}); hint: use the release that started the runner"
@@ -193,6 +184,7 @@ async fn dispatch(runner: &NodeRunner, request: &RunnerControlRequest, progress:
         RunnerControlRequest::Stop(nodes) => runner.stop(nodes.as_deref(), progress).await,
         RunnerControlRequest::Restart(nodes) => runner.restart(nodes.as_deref(), progress).await,
         RunnerControlRequest::Kill(node) => runner.kill(*node, progress).await,
+        RunnerControlRequest::CompareBuild(program) => send_comparison(runner, program.into(), progress).await.is_ok(),
         RunnerControlRequest::Status => {
             for (node, state) in runner.status() {
                 let _ = progress.send(format!("node {node}  {state}")).await;
@@ -228,21 +220,8 @@ async fn next_line(reader: &mut (impl AsyncBufReadExt + Unpin)) -> io::Result<Op
 pub async fn send_request(
     directory: &Path,
     request: &RunnerControlRequest,
-    on_line: impl FnMut(&str),
+    mut on_line: impl FnMut(&str),
 ) -> io::Result<Option<bool>> {
-    exchange(directory, &Request::Control(request.clone()), on_line).await
-}
-
-/// Compares the nodes of the runner of `directory` with the binary at `program`. Returns `None` if there is no runner,
-/// or if it cannot tell, as in older releases.
-pub async fn compare_build(directory: &Path, program: &Path) -> Option<BuildComparison> {
-    let mut comparison = None;
-    let request = Request::CompareBuild(program.into());
-    exchange(directory, &request, |line| comparison = serde_json::from_str(line).ok()).await.ok()?;
-    comparison
-}
-
-async fn exchange(directory: &Path, request: &Request, mut on_line: impl FnMut(&str)) -> io::Result<Option<bool>> {
     let stream = match connect_local(&directory.join(SOCKET_FILE)).await {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) => return Ok(None),
         Err(error) => return Err(error),
@@ -261,6 +240,15 @@ async fn exchange(directory: &Path, request: &Request, mut on_line: impl FnMut(&
         }
     }
     Err(ErrorKind::UnexpectedEof.into())
+}
+
+/// Compares the nodes of the runner of `directory` with the binary at `program`. Returns `None` if there is no runner,
+/// or if it cannot tell, as in older releases.
+pub async fn compare_build(directory: &Path, program: &Path) -> Option<BuildComparison> {
+    let mut comparison = None;
+    let request = RunnerControlRequest::CompareBuild(program.into());
+    send_request(directory, &request, |line| comparison = serde_json::from_str(line).ok()).await.ok()?;
+    comparison
 }
 
 /// Awaits a request to the runner of `directory`, and prints one warning if the runner stops responding meanwhile.
@@ -309,7 +297,7 @@ mod tests {
     #[test]
     fn released_requests_keep_their_format() {
         for json in [r#"{"start":[1]}"#, r#"{"stop":null}"#, r#"{"restart":[2,3]}"#, r#"{"kill":2}"#, r#""status""#] {
-            let request: Request = serde_json::from_str(json).unwrap();
+            let request: RunnerControlRequest = serde_json::from_str(json).unwrap();
             assert_eq!(serde_json::to_string(&request).unwrap(), json);
         }
     }

@@ -13,6 +13,7 @@ use crate::sharing::output_file::OutputWriteError;
 
 /// An error from serving or fetching an offered image.
 #[derive(Debug, Error)]
+#[non_exhaustive]
 pub enum P2pTransferError {
     /// An error from the user's session with the cluster.
     #[error(transparent)]

@@ -27,6 +27,7 @@ const TEMP_FILE_ID_DIGITS: usize = 16;
 
 /// An error from writing to a destination.
 #[derive(Debug, Error)]
+#[non_exhaustive]
 pub enum OutputWriteError {
     /// A file system operation failed.
     #[error("cannot {what} {}: {source}; hint: choose another {instead}", .path.display())]
@@ -84,6 +85,7 @@ enum Durability {
 
 /// Whether to overwrite existing files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum OverwritePolicy {
     /// Leave the existing file untouched.
     Refuse,

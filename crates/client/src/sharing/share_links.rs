@@ -24,12 +24,20 @@ pub const MAX_NAME_CHARS: usize = 64;
 
 /// Options for a new share link.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct ShareLinkOptions {
     /// A free-form recipient name.
     pub name: String,
     /// The view quota per image, or `None` for unlimited views.
     pub views: Option<u64>,
     pub until: UnixMillis,
+}
+
+impl ShareLinkOptions {
+    /// Returns the options of a link for the recipient `name`, with `views` of each image, or unlimited views.
+    pub fn new(name: impl Into<String>, views: Option<u64>, until: UnixMillis) -> ShareLinkOptions {
+        ShareLinkOptions { name: name.into(), views, until }
+    }
 }
 
 /// An active share link with its owner-only fields decrypted.
@@ -100,7 +108,6 @@ impl UserSession {
     }
 
     /// Adds images to an existing share link without changing its URL.
-    // Only released programs call this. It is not in `deprecated.rs`, because it needs a private function.
     pub async fn add_to_share_link(
         &self,
         link: &DecryptedShareLink,

@@ -73,18 +73,6 @@ impl ViewOutputTarget {
         Ok(ViewOutputTarget { base_path, naming, overwrite, sealed_path: sealed_path.to_owned() })
     }
 
-    /// Creates an output that uses the original file name in `directory`.
-    // Only released programs call this. It is not in `deprecated.rs`, because it needs private fields.
-    pub fn with_original_name(directory: &Path, overwrite: OverwritePolicy, sealed_path: &Path) -> ViewOutputTarget {
-        let base_path = directory.join(ViewOutputTarget::DEFAULT_STEM);
-        ViewOutputTarget {
-            base_path,
-            naming: OutputFileNaming::Original,
-            overwrite,
-            sealed_path: sealed_path.to_owned(),
-        }
-    }
-
     /// Runs the checks that could otherwise fail after a view is spent.
     ///
     /// # Errors

@@ -345,8 +345,18 @@ fn update_maximum(maximum: &mut Option<f64>, value: f64) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::analyze::in_memory::{compute_periods, extract_failures};
-    use crate::test_fixtures::{self, START_UNIX_MS};
+    use crate::test_fixtures::{self, in_completion_order};
+
+    /// Returns normal operation first, then each failure that overlaps the load.
+    fn compute_periods(
+        failures: &[NodeFailureReport],
+        records: &[LoadRequestRecord],
+        writes: &[WriteProbeSample],
+    ) -> Vec<FailurePeriodMetrics> {
+        let writes: Vec<WriteProbeGroup> = writes.iter().copied().map(WriteProbeGroup::from).collect();
+        let end_s = records.iter().map(|record| record.finished.as_secs_f64()).fold(0.0, f64::max);
+        measure_impact(&mut failures.to_vec(), in_completion_order(records).into_iter(), end_s, &writes)
+    }
 
     #[test]
     fn normal_period_excludes_failures() {
@@ -361,7 +371,7 @@ mod tests {
             is_done,
         };
         let writes = [write(1000, 1010, true), write(2050, 2300, true), write(5000, 5005, false)];
-        let failures = extract_failures(&test_fixtures::events(), &[], &records, START_UNIX_MS);
+        let failures = test_fixtures::failures(&test_fixtures::events(), &[], &records);
         let [normal, failure] = compute_periods(&failures, &records, &writes).try_into().unwrap();
         assert_eq!((normal.failed, failure.failed), (None, Some(NodeId(1))));
         assert!((normal.seconds - 3.86).abs() < 1e-6 && (failure.seconds - 2.14).abs() < 1e-6);
@@ -370,6 +380,22 @@ mod tests {
         assert!(normal.longest_silence_ms.is_some_and(|gap| gap < 101.0), "{normal:?}");
         assert_eq!(failure.writes, Some(ProbeWriteStats { done: 1, failed: 0, max_ms: 250.0 }));
         assert_eq!(normal.writes, Some(ProbeWriteStats { done: 1, failed: 1, max_ms: 10.0 }));
+    }
+
+    #[test]
+    fn longest_gap_counts_only_the_time_within_the_span() {
+        let longest_gap_ms = |responses_s: &[f64], until_s| {
+            let mut span = Span::new(2.0, until_s);
+            for &at_s in responses_s {
+                span.record_response(at_s);
+            }
+            span.longest_gap_ms().map(f64::round)
+        };
+        assert_eq!(longest_gap_ms(&[1.0, 9.0], 4.0), Some(2000.0));
+        assert_eq!(longest_gap_ms(&[1.0, 2.5, 3.0, 9.0], 4.0), Some(1000.0));
+        assert_eq!(longest_gap_ms(&[1.0], 1.0), None);
+        // Requests kept failing for 30 s after the last successful response.
+        assert_eq!(longest_gap_ms(&[1.0, 2.1], 32.1), Some(30_000.0));
     }
 
     #[test]
@@ -382,7 +408,7 @@ mod tests {
     fn latency_counts_in_each_overlapping_failure() {
         // The second request is sent while node 1 is down (2.0 s to 4.14 s) and completes long after.
         let records = [test_fixtures::success_record(0, 2, 100, 140), test_fixtures::success_record(1, 2, 3000, 9900)];
-        let failures = extract_failures(&test_fixtures::events(), &[], &records, START_UNIX_MS);
+        let failures = test_fixtures::failures(&test_fixtures::events(), &[], &records);
         let [normal, failure] = compute_periods(&failures, &records, &[]).try_into().unwrap();
         assert_eq!((normal.max_ms, failure.max_ms), (Some(40.0), Some(6900.0)));
         assert_eq!(

@@ -10,7 +10,6 @@ pub(crate) mod disturbances;
 mod election_messages;
 pub mod failure;
 pub mod failure_impact;
-pub mod in_memory;
 mod job_time;
 pub(crate) mod judge;
 pub mod leadership;

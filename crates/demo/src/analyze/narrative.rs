@@ -475,8 +475,8 @@ mod tests {
     use image_cloud_base::protocol::event::NodeEvent;
 
     use super::*;
-    use crate::analyze::in_memory::UnresponsivePeriod;
     use crate::analyze::target_rate::is_rate_sustained;
+    use crate::cluster::history::Silence;
     use crate::load::generator_limits::GeneratorLimitHit;
     use crate::load::request_record::LoadRequestRecord;
     use crate::test_fixtures::{self, START_UNIX_MS};
@@ -504,7 +504,7 @@ mod tests {
 
     fn summary_text(
         events: &[NodeEvent],
-        gaps: &[UnresponsivePeriod],
+        gaps: &[Silence],
         records: &[LoadRequestRecord],
         rate: Option<f64>,
     ) -> String {
@@ -517,9 +517,9 @@ mod tests {
         timestamps.map(|at| test_fixtures::success_record(at / 100, 2, at - 40, at)).collect()
     }
 
-    fn unresponsive_period(node: u16, from_ms: u64, until_ms: Option<u64>) -> UnresponsivePeriod {
+    fn unresponsive_period(node: u16, from_ms: u64, until_ms: Option<u64>) -> Silence {
         let at = |ms| START_UNIX_MS + ms;
-        UnresponsivePeriod { node: NodeId(node), from_unix_ms: at(from_ms), until_unix_ms: until_ms.map(at) }
+        Silence::of_failure(NodeId(node), at(from_ms), until_ms.map(at))
     }
 
     #[test]

@@ -469,7 +469,6 @@ mod tests {
     use image_cloud_client::JobPlacementSource;
 
     use super::*;
-    use crate::analyze::in_memory::{ResponseTimestamps, UnresponsivePeriod, extract_failures};
     use crate::analyze::leadership::extract_elections;
     use crate::analyze::run_analysis::analyze;
     use crate::cluster::history::Silence;
@@ -509,7 +508,7 @@ mod tests {
         retried.attempts.insert(0, test_fixtures::attempt(Some(1), JobPlacementSource::Coordinator, Some("timeout")));
         records.push(retried);
         records.push(test_fixtures::failed_record(91, "timeout", 1950, 3300));
-        let failures = extract_failures(&test_fixtures::events(), &[], &records, START_UNIX_MS);
+        let failures = test_fixtures::failures(&test_fixtures::events(), &[], &records);
         assert_eq!(failures.len(), 1);
         let failure = &failures[0];
         assert!(failure.was_coordinator);
@@ -526,7 +525,7 @@ mod tests {
     #[test]
     fn restart_during_a_lost_connection_has_an_unknown_start() {
         let (at, mut manifest) = (|ms| START_UNIX_MS + ms, test_fixtures::manifest());
-        let period = UnresponsivePeriod { node: NodeId(1), from_unix_ms: at(1000), until_unix_ms: Some(at(9000)) };
+        let period = Silence::of_failure(NodeId(1), at(1000), Some(at(9000)));
         manifest.cluster.silences = vec![Silence { is_down: false, restarted_ms: Some(at(6000)), ..period.into() }];
         let events = [0, 2].map(|index| test_fixtures::events().remove(index));
         let story = analyze(&manifest, &events, &Vec::new()).story.join(" ");
@@ -544,7 +543,7 @@ mod tests {
             test_fixtures::state_change(1, 0, 1000, Active, Failed),
             test_fixtures::state_change(1, 2, 3200, Recovering, Active),
         ];
-        let failures = extract_failures(&events, &[], &[], START_UNIX_MS);
+        let failures = test_fixtures::failures(&events, &[], &[]);
         let NodeFailureReport { from_s, until_s, active_again_s, .. } = failures[0];
         assert_eq!((from_s, until_s, active_again_s), (1.0, Some(3.2), Some(3.2)));
     }
@@ -558,7 +557,7 @@ mod tests {
             test_fixtures::state_change(1, 3, 2100, Recovering, Failed),
             test_fixtures::state_change(1, 4, 3000, Recovering, Active),
         ];
-        let actual = extract_failures(&events, &[], &[], START_UNIX_MS);
+        let actual = test_fixtures::failures(&events, &[], &[]);
         let spans: Vec<_> = actual.iter().map(|failure| (failure.from_s, failure.active_again_s)).collect();
         assert_eq!(spans, [(1.0, Some(2.1)), (2.1, Some(3.0))]);
     }
@@ -566,7 +565,7 @@ mod tests {
     #[test]
     fn unfinished_failure_after_load_has_no_window_or_end() {
         let events = &test_fixtures::events()[..2];
-        let failures = extract_failures(events, &[], &[test_fixtures::success_record(0, 1, 0, 50)], START_UNIX_MS);
+        let failures = test_fixtures::failures(events, &[], &[test_fixtures::success_record(0, 1, 0, 50)]);
         assert_eq!(
             (failures[0].until_s, failures[0].active_again_s, failures[0].cluster_window_ms),
             (None, None, None)
@@ -574,25 +573,10 @@ mod tests {
     }
 
     #[test]
-    fn window_ends_at_recovery_or_end_of_load() {
-        let gap = |at: &[f64], end, until| {
-            let record = |at_s: &f64| test_fixtures::success_record(0, 1, 0, (at_s * 1000.0) as u64);
-            let mut timestamps = ResponseTimestamps::from_records(&at.iter().map(record).collect::<Vec<_>>());
-            timestamps.end = end;
-            timestamps.longest_gap_ms(2.0, until)
-        };
-        assert!(approx_eq(gap(&[1.0, 9.0], 9.0, 4.0), 2000.0));
-        assert!(approx_eq(gap(&[1.0, 2.5, 3.0, 9.0], 9.0, 4.0), 1000.0));
-        assert_eq!(gap(&[1.0], 1.0, 4.0), None);
-        // Requests kept failing for 30 s after the last successful response.
-        assert!(approx_eq(gap(&[1.0, 2.1], 32.1, f64::INFINITY), 30_000.0));
-    }
-
-    #[test]
     fn was_coordinator_reflects_time_of_failure() {
         let mut events = test_fixtures::events();
         events.push(test_fixtures::state_change(3, 1, 5000, NodeState::Active, NodeState::Failed));
-        let failures = extract_failures(&events, &[], &[], START_UNIX_MS);
+        let failures = test_fixtures::failures(&events, &[], &[]);
         assert_eq!(
             failures.iter().map(|failure| (failure.node.0, failure.was_coordinator)).collect::<Vec<_>>(),
             [(1, true), (3, false)]
@@ -616,13 +600,9 @@ mod tests {
             test_fixtures::event(3, 1, 7000, cut(&[2])),
             test_fixtures::event(2, 3, 9000, cut(&[])),
         ];
-        let period = |node, from, until| UnresponsivePeriod {
-            node: NodeId(node),
-            from_unix_ms: unix_ms(from),
-            until_unix_ms: Some(unix_ms(until)),
-        };
+        let period = |node, from, until| Silence::of_failure(NodeId(node), unix_ms(from), Some(unix_ms(until)));
         let silences = [period(1, 1000, 4800), period(3, -9000, -4000)];
-        let actual = extract_failures(&events, &silences, &[], START_UNIX_MS);
+        let actual = test_fixtures::failures(&events, &silences, &[]);
         let actual: Vec<_> = actual
             .iter()
             .map(|failure| {

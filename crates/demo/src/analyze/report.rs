@@ -141,13 +141,13 @@ impl LoadTestReport {
     }
 }
 
-/// A [`LoadTestReport`] with further fields. Adding them to that public struct would break code that constructs it.
-#[derive(Clone, Debug, Default, Serialize)]
-pub(crate) struct RunReport {
+/// A [`LoadTestReport`] with further fields.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct RunReport {
     #[serde(flatten)]
     pub base: LoadTestReport,
     #[serde(flatten)]
-    pub additions: ReportAdditions,
+    pub(crate) additions: ReportAdditions,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -178,7 +178,7 @@ pub(crate) struct ReportAdditions {
 
 impl RunReport {
     /// Derives the conditions if `additions` lacks them, as the reports of older releases do.
-    pub fn new(base: LoadTestReport, mut additions: ReportAdditions) -> RunReport {
+    pub(crate) fn new(base: LoadTestReport, mut additions: ReportAdditions) -> RunReport {
         additions.effective_conditions = ConditionList::of(&RunManifest {
             tool: base.tool.clone(),
             host: base.host.clone(),
@@ -198,12 +198,6 @@ impl std::ops::Deref for RunReport {
 
     fn deref(&self) -> &LoadTestReport {
         &self.base
-    }
-}
-
-impl From<&LoadTestReport> for RunReport {
-    fn from(base: &LoadTestReport) -> RunReport {
-        RunReport::new(base.clone(), ReportAdditions::default())
     }
 }
 

@@ -8,7 +8,7 @@ use image_cloud_client::JobPlacementSource;
 pub use image_cloud_client::latency::{LatencyDistribution, LatencySummary};
 use serde::{Deserialize, Serialize};
 
-use crate::load::request_record::{LoadRequestOutcome, LoadRequestRecord, in_completion_order};
+use crate::load::request_record::{LoadRequestOutcome, LoadRequestRecord};
 use crate::record::metrics::LoadTestMetrics;
 
 /// The image index of a record whose image is not known.
@@ -90,14 +90,6 @@ pub struct RequestStatistics {
 
 impl RequestStatistics {
     const MAX_FAILURE_EXAMPLES: usize = 5;
-
-    pub fn from_records(records: &[LoadRequestRecord]) -> RequestStatistics {
-        let mut builder = StatisticsBuilder::default();
-        for record in &in_completion_order(records) {
-            builder.add(record);
-        }
-        builder.finish()
-    }
 
     fn add(&mut self, record: &LoadRequestRecord) {
         self.requests += 1;
@@ -197,7 +189,7 @@ fn describe_failure(record: &LoadRequestRecord) -> Option<String> {
 
 /// Builds [`RequestStatistics`] from a stream of records. It keeps the latencies of only the current second.
 #[derive(Debug, Default)]
-pub(super) struct StatisticsBuilder {
+pub(crate) struct StatisticsBuilder {
     statistics: RequestStatistics,
     first_scheduled_send: Option<Duration>,
     end: Duration,
@@ -292,7 +284,7 @@ mod tests {
     #[test]
     fn latency_is_none_without_samples() {
         assert_eq!(LatencyDistribution::default().summary(), None);
-        let metrics = RequestStatistics::from_records(&[]).metrics();
+        let metrics = test_fixtures::statistics(&[]).metrics();
         assert_eq!(metrics, LoadTestMetrics { success_rate: 0.0, requests_per_sec: 0.0, latency_ms: None });
     }
 
@@ -315,7 +307,7 @@ mod tests {
             test_fixtures::failed_record(2, "timeout", 0, 2000),
             test_fixtures::corrupt_record(3, 1, 0, 700),
         ];
-        let statistics = RequestStatistics::from_records(&records);
+        let statistics = test_fixtures::statistics(&records);
         let metrics = statistics.metrics();
         assert_eq!((metrics.success_rate, metrics.requests_per_sec), (0.5, 1.0));
         assert_eq!(metrics.latency_ms.unwrap().max, 1000.0);
@@ -328,7 +320,7 @@ mod tests {
     fn open_loop_latency_is_measured_from_scheduled_send_time() {
         let mut record = test_fixtures::success_record(0, 1, 900, 1000);
         record.intended = Duration::from_millis(100);
-        let statistics = RequestStatistics::from_records(&[record]);
+        let statistics = test_fixtures::statistics(&[record]);
         assert_eq!(statistics.all.summary().unwrap().max, 900.0);
         assert_eq!(statistics.service.summary().unwrap().max, 100.0);
     }
@@ -338,7 +330,7 @@ mod tests {
         let mut record = test_fixtures::success_record(0, 2, 0, 300);
         record.attempts.insert(0, test_fixtures::attempt(Some(1), JobPlacementSource::Client, Some("timeout")));
         record.attempts.insert(0, test_fixtures::attempt(None, JobPlacementSource::Client, Some("no_node")));
-        let statistics = RequestStatistics::from_records(&[record]);
+        let statistics = test_fixtures::statistics(&[record]);
         assert_eq!(statistics.decisions, PlacementCounts { total: 2, by_coordinator: 1, by_clients: 1 });
         assert_eq!(statistics.attempts, 3);
         assert_eq!(statistics.retries, [("no_node".to_owned(), 1), ("timeout".to_owned(), 1)].into());
@@ -347,7 +339,7 @@ mod tests {
     #[test]
     fn timeline_includes_seconds_without_responses() {
         let records = [test_fixtures::success_record(0, 1, 0, 500), test_fixtures::success_record(1, 2, 2000, 2400)];
-        let seconds = RequestStatistics::from_records(&records).seconds;
+        let seconds = test_fixtures::statistics(&records).seconds;
         assert_eq!(
             seconds.iter().map(|second| (second.t, second.completed)).collect::<Vec<_>>(),
             [(0, 1), (1, 0), (2, 1)]
@@ -374,8 +366,8 @@ mod tests {
             test_fixtures::success_record(1, 2, 0, 1),
             test_fixtures::success_record(2, 3, 0, 1),
         ];
-        assert_eq!(RequestStatistics::from_records(&records).balance(3), Some(1.0));
-        assert_eq!(RequestStatistics::from_records(&records[..1]).balance(3), Some(1.0 / 3.0));
+        assert_eq!(test_fixtures::statistics(&records).balance(3), Some(1.0));
+        assert_eq!(test_fixtures::statistics(&records[..1]).balance(3), Some(1.0 / 3.0));
     }
 
     #[test]

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
-use std::path::PathBuf;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command};
@@ -23,12 +22,6 @@ pub fn with_lists(command: Command) -> Command {
     let help = format!("Number of runs per combination; lists run every combination: {list_options}");
     let repeat = Arg::new(REPEAT).long(REPEAT).value_name("N").value_parser(integer_parser(1..=MAX_RUNS)).help(help);
     command.mut_args(extend_option).arg(repeat.conflicts_with("assist"))
-}
-
-/// Adds `--out` to `demo compare`. A new field in `CompareArguments` would break the public API.
-pub fn with_comparison_output(compare: Command) -> Command {
-    let out = Arg::new("out").long("out").value_name("DIR").value_parser(clap::value_parser!(PathBuf));
-    compare.arg(out.help("Also write an HTML report and SVG charts to this directory"))
 }
 
 fn extend_option(argument: Arg) -> Arg {

@@ -488,6 +488,19 @@ pub struct Silence {
 }
 
 impl Silence {
+    /// Returns a period in which the node is known to have been down, without further evidence.
+    pub(crate) fn of_failure(node: NodeId, from_ms: u64, until_ms: Option<u64>) -> Silence {
+        Silence {
+            node,
+            from_ms,
+            missed_ms: from_ms,
+            until_ms,
+            active_ms: until_ms,
+            is_down: true,
+            ..Silence::default()
+        }
+    }
+
     /// Whether the node refused connections, and has not returned in the same process. If it has, a firewall refused them.
     fn suggests_exit(&self) -> bool {
         let has_kept_running = self.until_ms.is_some() && self.restarted_ms.is_none();

@@ -17,8 +17,6 @@ use super::load_shape::LoadShape;
 use super::request_record::LoadRequestRecord;
 use super::verification_workers::ResponseVerifyMode;
 
-/// Open-loop limit on in-flight requests for a client without [`SharedClientLimits`].
-pub const MAX_IN_FLIGHT_PER_CLIENT: usize = 8;
 /// In the open-loop model, a request that falls this far behind schedule is dropped.
 pub const MAX_SEND_DELAY: Duration = Duration::from_secs(30);
 /// How long after the end of a timed run a client that is behind schedule may still send.

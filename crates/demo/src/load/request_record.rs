@@ -172,13 +172,6 @@ impl LoadRequestRecord {
     }
 }
 
-/// Returns copies of `records` in order of completion.
-pub(crate) fn in_completion_order(records: &[LoadRequestRecord]) -> Vec<LoadRequestRecord> {
-    let mut sorted = records.to_vec();
-    sorted.sort_by_key(|record| record.finished);
-    sorted
-}
-
 /// A request that failed after all attempts.
 #[derive(Clone, Debug)]
 pub struct FailedRequestError {

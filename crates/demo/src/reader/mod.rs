@@ -4,7 +4,7 @@
 //! requests are missing, as in runs of older releases, the record is reconstructed from `report.json`.
 
 mod histogram_requests;
-mod report_file;
+pub(crate) mod report_file;
 
 use std::path::Path;
 
@@ -13,8 +13,6 @@ use crate::analyze::report::RunReport;
 use crate::analyze::run_analysis::report_of;
 use crate::record::request_csv;
 use crate::record::run_record::{MANIFEST_FILE, RecordedRunError, RunRecord, without_hint};
-
-pub(crate) use self::report_file::parse_report;
 
 /// Opens a run, given its directory or its `report.json`.
 pub(crate) fn read_run(path: &Path) -> Result<RunRecord, RecordedRunError> {

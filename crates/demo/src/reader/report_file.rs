@@ -16,7 +16,6 @@ use serde_json::Value;
 
 use super::histogram_requests::HistogramRequests;
 use crate::analyze::failure::{NodeFailureReport, NodeUnavailabilityKind};
-use crate::analyze::in_memory::UnresponsivePeriod;
 use crate::analyze::report::{LoadTestReport, ReportAdditions, RunReport};
 use crate::analyze::statistics::LatencyDistribution;
 use crate::cluster::history::{ClusterObservations, Silence, confirmed_by};
@@ -212,11 +211,7 @@ fn collect_silences(report: &LoadTestReport, failures: &[&NodeFailureReport]) ->
 }
 
 fn silence(report: &LoadTestReport, node: NodeId, from_s: f64, until_s: Option<f64>) -> Silence {
-    Silence::from(UnresponsivePeriod {
-        node,
-        from_unix_ms: unix_ms(report, from_s),
-        until_unix_ms: until_s.map(|at_s| unix_ms(report, at_s)),
-    })
+    Silence::of_failure(node, unix_ms(report, from_s), until_s.map(|at_s| unix_ms(report, at_s)))
 }
 
 /// Opens `requests.csv`. If it is missing, estimates the requests from the histograms and adds a warning.

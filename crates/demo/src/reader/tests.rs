@@ -174,7 +174,7 @@ fn report_needs_its_main_fields_and_plausible_times() {
     let error = |totals: serde_json::Value| {
         let metrics = json!({"success_rate": 1, "requests_per_sec": 2});
         let report = json!({"run": {"id": "a", "seed": null}, "metrics": metrics, "totals": totals, "timeline": []});
-        parse_report(report).unwrap_err().to_string()
+        report_file::parse_report(report).unwrap_err().to_string()
     };
     assert_eq!(error(json!({})), "missing field `totals.requests`");
     assert_eq!(error(json!({"requests": 3, "duration_s": -1})), "a time is out of range");

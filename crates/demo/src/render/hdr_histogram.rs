@@ -91,7 +91,7 @@ mod tests {
     use hdrhistogram::serialization::interval_log::{IntervalLogIterator, LogEntry};
 
     use super::*;
-    use crate::analyze::statistics::RequestStatistics;
+
     use crate::test_fixtures;
 
     #[test]
@@ -120,7 +120,7 @@ mod tests {
     #[test]
     fn percentile_distribution_includes_all_samples() {
         let records: Vec<_> = (1..=100).map(|index| test_fixtures::success_record(index, 1, 0, index)).collect();
-        let text = format_hgrm(&RequestStatistics::from_records(&records).all);
+        let text = format_hgrm(&test_fixtures::statistics(&records).all);
         let last = text.lines().rfind(|line| !line.starts_with('#')).unwrap();
         let fields: Vec<&str> = last.split_whitespace().collect();
         assert_eq!((fields[1], fields[2]), ("1.000000000000", "100"));

@@ -20,14 +20,8 @@ use crate::render::utilization::utilization;
 /// The page embeds a copy of `report.json` unless the copy would be larger than this.
 const MAX_EMBEDDED_BYTES: usize = 700_000;
 
-/// Renders the page for callers outside this crate, which have only the public part of a report.
-pub fn render_html(report: &LoadTestReport) -> String {
-    render_run_report(&RunReport::from(report))
-}
-
-/// Renders the full page. A [`RunReport`] consists of the public [`LoadTestReport`] (`base`), to which it dereferences,
-/// and the fields that later releases introduced (`additions`).
-pub(super) fn render_run_report(report: &RunReport) -> String {
+/// Renders the full page.
+pub fn render_run_report(report: &RunReport) -> String {
     let timeline = RunTimeline::new(report);
     let nodes = sections::nodes(report);
     let load_chart = timeline.load_figure().unwrap_or_default();
@@ -186,7 +180,7 @@ mod tests {
             *text = hostile.to_owned();
         }
         report.errors.insert(hostile.to_owned(), 1);
-        let page = render_html(&report);
+        let page = render_run_report(&RunReport::from(&report));
         assert!(!page.contains("http://") && !page.contains("https://"), "the page should not reference the network");
         assert!(!page.contains("<b>"), "untrusted text became markup");
         assert_eq!((page.matches("<script").count(), page.matches("</script>").count()), (1, 1));
@@ -197,7 +191,7 @@ mod tests {
 
     #[test]
     fn page_leads_with_headline_numbers_then_timeline() {
-        let page = render_html(&sample_report());
+        let page = render_run_report(&RunReport::from(&sample_report()));
         let mut rest = page.split_once("<body>").unwrap().1;
         for expected in [
             "2026-11-21 03:00:00 UTC",
@@ -230,7 +224,7 @@ mod tests {
     fn retries_without_an_error_are_explained() {
         let mut report = sample_report();
         report.attempts.failed_by_reason.insert("cancelled".to_owned(), 105);
-        let page = render_html(&report);
+        let page = render_run_report(&RunReport::from(&report));
         for expected in ["Failed attempts</dt><dd>2<", "Cancelled attempts</dt><dd>105<", "is not an error"] {
             assert!(page.contains(expected), "{expected:?} is missing in\n{page}");
         }
@@ -238,7 +232,7 @@ mod tests {
 
     #[test]
     fn run_without_requests_renders() {
-        assert!(!render_html(&build_report(&[], &[], &[], None)).contains("NaN"));
+        assert!(!render_run_report(&RunReport::from(&build_report(&[], &[], &[], None))).contains("NaN"));
     }
 
     #[test]
@@ -264,7 +258,7 @@ mod tests {
             };
             report.failures = times().map(failure).collect();
             report.elections = times().map(|at_s| Election { at_s, ..report.elections[0].clone() }).collect();
-            let page = render_html(&report);
+            let page = render_run_report(&RunReport::from(&report));
             assert!(page.len() < 2_000_000, "{} bytes", page.len());
             assert!(page.contains("Each column covers 8 s"));
             assert_eq!(page.contains("Showing the first 100 of 900 rows."), count == 900);

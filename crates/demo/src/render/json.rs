@@ -1,13 +1,8 @@
 //! `report.json`: the machine-readable report.
 
-use crate::analyze::report::{LoadTestReport, RunReport};
+use crate::analyze::report::RunReport;
 
 /// Serializes the report as indented JSON.
-pub fn render_json(report: &LoadTestReport) -> String {
-    render_run_report(&RunReport::from(report))
-}
-
-/// Serializes a [`RunReport`]: the public [`LoadTestReport`] plus the fields that later releases added.
 pub(super) fn render_run_report(report: &RunReport) -> String {
     // Serialization cannot fail, because all map keys are string-like and every field is serializable.
     serde_json::to_string_pretty(report).unwrap_or_default() + "\n"
@@ -20,7 +15,8 @@ mod tests {
 
     #[test]
     fn metrics_block_has_stable_field_names() {
-        let value: serde_json::Value = serde_json::from_str(&render_json(&sample_report())).unwrap();
+        let value: serde_json::Value =
+            serde_json::from_str(&render_run_report(&RunReport::from(&sample_report()))).unwrap();
         let keys = |value: &serde_json::Value| {
             let mut keys: Vec<String> = value.as_object().unwrap().keys().cloned().collect();
             keys.sort();

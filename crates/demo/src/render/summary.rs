@@ -19,11 +19,6 @@ const MAX_LINES: usize = 21;
 const COLUMNS: usize = 80;
 
 /// Renders the summary, with as many events as fit on one screen.
-pub fn render_summary(report: &LoadTestReport, all_recovered: bool, color: ColorMode) -> String {
-    render_run_summary(&RunReport::from(report), all_recovered, color)
-}
-
-/// Like [`render_summary`], with the run's own warnings.
 pub(crate) fn render_run_summary(report: &RunReport, all_recovered: bool, color: ColorMode) -> String {
     // Other events give way first, so that both failures of the default scenario keep their sentences.
     let without_third_failure = [2, 1, 0].map(|other_events| HistoryLimits { failures: 2, other_events });
@@ -176,7 +171,7 @@ mod tests {
             report.failures = vec![report.failures[0].clone(); failures];
             report.files = vec!["runs/20261121-031446-7f3a/report.html".to_owned()];
             report.story = narrative::summarize(&report);
-            let screen = render_summary(&report, true, ColorMode::Off);
+            let screen = render_run_summary(&RunReport::from(&report), true, ColorMode::Off);
             let words = screen.split_whitespace().collect::<Vec<_>>().join(" ");
             for expected in
                 ["P95", "60 of 61", "decisions", "lowest load", "state sync", "FAIL success_rate", &report.files[0]]
@@ -187,7 +182,7 @@ mod tests {
                 screen.lines().count() <= MAX_LINES && screen.lines().all(|line| line.chars().count() <= 80),
                 "{screen}"
             );
-            assert!(render_summary(&report, true, ColorMode::On).contains("\u{1b}[1;31mFAIL"));
+            assert!(render_run_summary(&RunReport::from(&report), true, ColorMode::On).contains("\u{1b}[1;31mFAIL"));
         }
     }
 
@@ -211,7 +206,7 @@ mod tests {
                     planned.push(node);
                 }
             }
-            let screen = render_summary(&report, true, ColorMode::Off);
+            let screen = render_run_summary(&RunReport::from(&report), true, ColorMode::Off);
             for (position, node) in planned.iter().enumerate() {
                 // The scenario has two failures, which get whole sentences.
                 let phrase =

@@ -504,7 +504,7 @@ mod tests {
     use crate::test_fixtures::{build_report, sample_report, success_record};
 
     fn render_chart(report: &LoadTestReport) -> String {
-        RunTimeline::new(&RunReport::from(report)).draw().into_element()
+        RunTimeline::new(&RunReport::from(report)).draw().into_file()
     }
 
     #[test]
@@ -574,7 +574,7 @@ mod tests {
         let timeline = RunTimeline::new(&report);
         assert_eq!(timeline.columns.iter().map(|column| column.completed).sum::<u64>(), records.len() as u64);
 
-        let svg = timeline.draw().into_element();
+        let svg = timeline.draw().into_file();
         let tooltips = svg.split(" s: node 1, ").skip(1);
         tooltips.map(|text| text.split_once(' ').unwrap().0.parse().unwrap()).collect()
     }

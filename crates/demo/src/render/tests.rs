@@ -4,7 +4,7 @@ use image_cloud_base::id::NodeId;
 use serde_json::{from_value, json};
 
 use super::sections;
-use super::summary::{describe_replicas, render_summary};
+use super::summary::{describe_replicas, render_run_summary};
 use super::utilization::utilization;
 use crate::analyze::narrative::{HistoryLimits, history_sentences, summarize, warnings};
 use crate::analyze::report::RunReport;
@@ -35,7 +35,10 @@ fn percentiles_are_in_the_order_of_their_headers() {
     report.totals.successful = 300;
     let expected = ["successful 300 1.00 2.00 3.00 4.00 5.00 6.00 7.00 8.00", "above): p99, p99.9."];
     assert_phrases(&sections::latencies(&report).to_text(), &expected);
-    assert_phrases(&render_summary(&report, true, ColorMode::Off), &["2.00 ms 3.00 ms 5.00 ms 6.00 ms"]);
+    assert_phrases(
+        &render_run_summary(&RunReport::from(&report), true, ColorMode::Off),
+        &["2.00 ms 3.00 ms 5.00 ms 6.00 ms"],
+    );
 }
 
 #[test]

@@ -81,7 +81,10 @@ impl Instruments {
 
         Measurements {
             demo_process: self.process_meter.usage(),
-            processors: ProcessorUsage { local_nodes: local_nodes(&observer.rows()), ..self.processor_meter.finish() },
+            processors: ProcessorUsage {
+                local_nodes: local_nodes(&observer.observations().nodes),
+                ..self.processor_meter.finish()
+            },
             writes: self.write_probe.map(WriteProbe::finish_grouped).unwrap_or_default(),
             pauses_ms: pauses
                 .iter()

@@ -1,5 +1,5 @@
 //! The demo's command line: [`DemoArguments`] holds the parsed flags and [`DemoRunOptions`] the validated settings.
-//! Adding a field to either would break the public API, so new options go into `RunSpec`.
+//! New options go into `RunSpec`.
 
 use std::path::PathBuf;
 

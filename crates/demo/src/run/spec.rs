@@ -4,7 +4,7 @@
 //! A spec travels in two parts. The *shared* part is what Serde serializes. Options that concern only this machine,
 //! such as paths, are `#[serde(skip)]` so that no other machine can set them, and travel as [`LocalOptions`].
 //!
-//! Add new options to [`RunSpec`] itself: a new field in one of the types that it contains would break the public API.
+//! Add new options to [`RunSpec`] itself.
 
 use std::ffi::OsString;
 use std::path::PathBuf;

@@ -17,7 +17,7 @@ use super::results::tests::sample_results;
 use super::results::{RunOutcome, SweepResults};
 use crate::compare_runs::Comparison;
 use crate::compare_runs::side::Side;
-use crate::reader::parse_report;
+use crate::reader::report_file::parse_report;
 
 const SAMPLES: u32 = 6;
 

@@ -1,9 +1,6 @@
 //! The arguments of [`NodeActor::new`](super::NodeActor::new).
-//!
-//! The field names are part of the released API, so some differ from the names that the actor uses.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::node_core::NodeCore;
 use crate::jobs::{JobQueue, WorkerContext};
@@ -26,8 +23,6 @@ pub struct NodeActorComponents {
     pub raft: RaftNode,
     /// Number of image workers.
     pub workers: u32,
-    /// Unused: `cores` schedules the ticks.
-    pub tick: Duration,
     /// The node's state machines.
     pub cores: NodeCore,
 }

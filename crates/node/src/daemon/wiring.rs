@@ -286,7 +286,6 @@ fn start_actor(
         gate: gate.clone(),
         raft: raft.as_ref().clone(),
         workers: worker_count(config),
-        tick: settings.liveness.tick,
         cores: build_core(time::now(), &process.options, settings),
     };
     NodeActor::new(dependencies).start()

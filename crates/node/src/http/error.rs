@@ -67,11 +67,9 @@ pub fn redirect_to_leader(
     let internal_url = problem.leader.as_ref()?;
     let leader = rewrite_url(internal_url.clone());
     let location = format!("{leader}{}", request.uri());
-    let problem = ProblemDetails {
-        detail: problem.detail.replace(internal_url, &location),
-        leader: Some(leader),
-        ..problem.clone()
-    };
+    let mut problem = problem.clone();
+    problem.detail = problem.detail.replace(internal_url, &location);
+    problem.leader = Some(leader);
     let mut response = ApiError(problem).error_response();
     response.headers_mut().insert(LOCATION, HeaderValue::from_str(&location).ok()?);
     Some(response)

@@ -342,7 +342,12 @@ pub(super) fn to_write_response(
     let LedgerCommandResult { commit, revision, .. } = *result;
     match result.kv() {
         Ok(results) => Ok(KvWriteResponse { commit, revision, results: results.to_vec() }),
-        Err(error) => Err(ProblemDetails { commit: Some(commit), revision: Some(revision), ..error.why.problem(id) }),
+        Err(error) => {
+            let mut problem = error.why.problem(id);
+            problem.commit = Some(commit);
+            problem.revision = Some(revision);
+            Err(problem)
+        }
     }
 }
 

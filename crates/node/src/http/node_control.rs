@@ -5,10 +5,9 @@
 
 use std::time::Duration;
 
-use actix_web::http::header::{ACCEPT, USER_AGENT};
 use actix_web::{HttpRequest, HttpResponse, HttpResponseBuilder, web};
 use image_cloud_base::protocol::election::ElectionDetails;
-use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_base::protocol::event::NodeEvent;
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::load::AddLoadRequest;
 use image_cloud_base::protocol::network_faults::NetworkLinkFault;
@@ -29,7 +28,6 @@ use super::lan_addresses;
 use super::openapi_errors::{CommandErrors, CommonErrors, QueryErrors, ReadinessErrors};
 use super::upload_progress;
 use crate::services::{Node, ReadinessKind};
-use crate::state::SharedNodeState;
 
 /// `Retry-After` value for a restart while the node is still shutting down, in milliseconds.
 const RETRY_AFTER_MS: u64 = 1000;
@@ -76,51 +74,8 @@ pub struct NodeEventsUrlQuery {
 /// List the node's recent events
 #[utoipa::path(get, path = route::EVENTS, operation_id = "events", tag = "node", params(NodeEventsUrlQuery),
     responses((status = 200, description = "Up to 1,024 recent events, oldest first", body = [NodeEvent]), QueryErrors))]
-pub async fn events(
-    node: web::Data<Node>,
-    request: HttpRequest,
-    query: web::Query<NodeEventsUrlQuery>,
-) -> HttpResponse {
-    events_response(&node.shared, &request, &query)
-}
-
-pub fn events_response(shared: &SharedNodeState, request: &HttpRequest, query: &NodeEventsUrlQuery) -> HttpResponse {
-    let mut events = shared.events.since(query.since);
-    if is_legacy_client(request) {
-        events.retain(|event| is_legacy_event(&event.what));
-    }
-    HttpResponse::Ok().json(events)
-}
-
-/// Whether the request comes from client 0.1.0, which discards the entire list if one event has an unknown kind.
-///
-/// That client does not identify itself, so it is recognized by its headers:
-///
-/// - Client 0.1.0 sends `Accept: */*`, but neither of the two headers below.
-/// - Client 0.2.0 sends the cluster header whenever it has the CA certificate.
-/// - Later clients and other HTTP tools send a `User-Agent`.
-fn is_legacy_client(request: &HttpRequest) -> bool {
-    let headers = request.headers();
-    !headers.contains_key(USER_AGENT)
-        && !headers.contains_key(route::CLUSTER)
-        && headers.get(ACCEPT).is_some_and(|accept| accept == "*/*")
-}
-
-/// Whether client 0.1.0 knows this kind of event.
-fn is_legacy_event(kind: &NodeEventKind) -> bool {
-    matches!(
-        kind,
-        NodeEventKind::StateChanged { .. }
-            | NodeEventKind::Suspected { .. }
-            | NodeEventKind::Elected(_)
-            | NodeEventKind::CoordinatorKnown { .. }
-            | NodeEventKind::HandedOver { .. }
-            | NodeEventKind::CampaignRefused { .. }
-            | NodeEventKind::HandOverRefused { .. }
-            | NodeEventKind::Recovered { .. }
-            | NodeEventKind::LinkFaults { .. }
-            | NodeEventKind::Alarm { .. }
-    )
+pub async fn events(node: web::Data<Node>, query: web::Query<NodeEventsUrlQuery>) -> HttpResponse {
+    HttpResponse::Ok().json(node.shared.events.since(query.since))
 }
 
 /// List the elections recorded in the log

@@ -11,7 +11,7 @@ use actix_web::body::BoxBody;
 use actix_web::dev::{ServiceRequest, ServiceResponse};
 use actix_web::guard::{Any, Get, Head};
 use actix_web::middleware::{Next, from_fn};
-use actix_web::{App, Error, HttpRequest, HttpResponse, Route, web};
+use actix_web::{App, Error, HttpResponse, Route, web};
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::status::{NodeControlResponse, NodeStatus};
@@ -80,12 +80,8 @@ async fn status(standby: web::Data<StandbyState>) -> HttpResponse {
     node_control::status_response().json(&standby.status)
 }
 
-async fn events(
-    standby: web::Data<StandbyState>,
-    request: HttpRequest,
-    query: web::Query<node_control::NodeEventsUrlQuery>,
-) -> HttpResponse {
-    node_control::events_response(&standby.shared, &request, &query)
+async fn events(standby: web::Data<StandbyState>, query: web::Query<node_control::NodeEventsUrlQuery>) -> HttpResponse {
+    HttpResponse::Ok().json(standby.shared.events.since(query.since))
 }
 
 /// Does nothing, because the node is already in standby.

@@ -6,10 +6,9 @@ mod smoothed_usage;
 mod worker_pool;
 mod workers;
 
-pub(crate) use queue::{Admission, JobStageTimes, ResponseMemoryGuard};
+pub(crate) use queue::{Admission, JobStageTimes};
 pub use queue::{JobAdmissionRequest, JobQueue};
 pub use queue_state::LoadSample;
 pub(crate) use worker_pool::start_pool;
-pub use worker_pool::start_workers;
 pub use workers::WorkerContext;
 pub(crate) use workers::random_bytes;

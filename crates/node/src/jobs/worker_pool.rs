@@ -22,12 +22,7 @@ use crate::state::worker_limit::WorkerLimit;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Starts a pool of up to `count` workers. Its backlog is unbounded, so the job queue limits its length.
-// Only released programs call this. It is not in `deprecated.rs`, because it needs this private module.
-pub fn start_workers(count: u32, worker_context: &Arc<WorkerContext>) -> Addr<WorkerPool> {
-    start_pool(count, worker_context, Arc::default())
-}
-
-/// Like [`start_workers`], and keeps `worker_limit` up to date.
+/// The pool keeps `worker_limit` up to date.
 pub(crate) fn start_pool(
     count: u32,
     worker_context: &Arc<WorkerContext>,

@@ -309,13 +309,6 @@ impl RaftNode {
         applied.state.elections().find(|result| result.coordinator == coordinator).map(|result| result.cause)
     }
 
-    /// Returns how long the leader has waited for a quorum to acknowledge an entry, excluding the expected transfer
-    /// time. Zero if no entry is in flight.
-    // Only released programs call this. It is not in `deprecated.rs`, because it needs private fields.
-    pub fn quorum_wait_time(&self) -> Duration {
-        self.group.quorum_wait_time()
-    }
-
     /// Returns how long the log has waited for an fsync to complete. Zero if none is pending.
     pub fn disk_wait_time(&self) -> Duration {
         self.sync_timer.elapsed(time::now())

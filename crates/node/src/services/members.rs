@@ -456,7 +456,9 @@ fn check_precondition(if_membership: Option<u64>, membership: &Membership) -> Re
     }
     let detail = "the membership has changed since it was read; hint: check `client members`, and repeat the command if \
                   it is still needed";
-    Err(ProblemDetails { status: PRECONDITION_FAILED, ..ProblemDetails::new(ProblemCode::Conflict, detail) })
+    let mut problem = ProblemDetails::new(ProblemCode::Conflict, detail);
+    problem.status = PRECONDITION_FAILED;
+    Err(problem)
 }
 
 fn outcome_unknown_error(leader: NodeId, reason: &str) -> ProblemDetails {

@@ -16,7 +16,7 @@ mod share_links;
 mod signature;
 mod users;
 
-pub(crate) use blobs::{BlobCounters, BlobDiskGuard, BlobDownload, BlobReport, BlobStoreError};
+pub(crate) use blobs::{BlobCounters, BlobDiskGuard, BlobDownload, BlobReport};
 pub(crate) use blobs::{BlobDirectoryContents, Bucket, blob_search_path, claim_blob_directory};
 pub use blobs::{BlobService, BlobStore, BlobTransferPermit, BlobWriter, store_problem};
 pub use health_warnings::health_warnings;

@@ -127,13 +127,6 @@ impl ClusterKeyFileCache {
         }
     }
 
-    /// Returns the contents of the current key's file and of the old keys' file, if this node has a newer key than
-    /// `peer_key`, which is a peer's current key.
-    // Only released programs call this. It is not in `deprecated.rs`, because it needs a private field.
-    pub fn newer_than(&self, peer_key: KeyId) -> Option<(String, String)> {
-        key_ring::export_if_newer(&self.directory, peer_key).ok().flatten()
-    }
-
     /// Merges a peer's keys into the local ones, and returns the ID of the current key.
     ///
     /// # Errors

@@ -74,7 +74,7 @@ impl Hosts for FixedCoordinator {
                 client_choice
             } else {
                 let size = JobSize::new(request.operation, request.size_bytes);
-                self.table.place_with_reason(now, size, &mut hints).map(|choice| choice.node)
+                self.table.place(now, size, &mut hints).map(|explained| explained.choice.node)
             };
             responses.push(EncryptionResponse {
                 request_id: request.request_id,

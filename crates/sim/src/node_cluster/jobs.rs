@@ -43,7 +43,8 @@ impl Hosts for ClusterHosts<'_> {
         let SimNode { core: Some(core), peer_states, .. } = &mut self.cluster.nodes.lock().unwrap()[node] else {
             return Vec::new();
         };
-        let responses = core.on_announcement(now(), requests, hints.clone(), NodeLoad::default());
+        let outcomes = core.place_jobs(now(), requests, hints.clone(), NodeLoad::default());
+        let responses: Vec<EncryptionResponse> = outcomes.into_iter().map(|outcome| outcome.response).collect();
         for (job, response) in responses.iter().enumerate() {
             let is_chosen_by_client = hints.chosen.get(job).is_some_and(Option::is_some);
             if is_chosen_by_client {

@@ -128,23 +128,6 @@ fn rotate_at(directory: &Path, now_ms: u64) -> Result<KeyId, SecretsError> {
     Ok(new_key.id())
 }
 
-/// Returns the contents of both key files if the peer's current key is old or retired on this node, and `None`
-/// otherwise.
-///
-/// # Errors
-/// Fails if a file is too permissive, corrupt or inaccessible.
-pub fn export_if_newer(directory: &Path, peer_key_id: KeyId) -> Result<Option<(String, String)>, SecretsError> {
-    let path = directory.join(CLUSTER_KEY_FILE);
-    let keys = read_cluster_keys(&path)?;
-    let is_superseded = keys.old.iter().any(|key| key.id() == peer_key_id) || keys.retired.contains(&peer_key_id);
-    if keys.current.id() == peer_key_id || !is_superseded {
-        return Ok(None);
-    }
-    let current_key_text = files::read(&path)?;
-    let old_keys_text = files::read(&directory.join(OLD_KEYS_FILE))?;
-    Ok(Some((current_key_text, old_keys_text)))
-}
-
 /// Returns the contents of both key files. The second is empty if the key has never been rotated.
 ///
 /// # Errors

@@ -62,6 +62,7 @@ const CA_KEY_FILE: &str = "ca.key";
 
 /// An error loading or updating secrets. Messages never contain secret material.
 #[derive(Debug, Error)]
+#[non_exhaustive]
 pub enum SecretsError {
     #[error("cannot access secrets at {path}: {source}")]
     Unusable { path: PathBuf, source: std::io::Error },

@@ -32,8 +32,9 @@ fn store(path: &str) -> Vec<u8> {
             json_response(&KvListResponse { commit: 9, revision: 8, items: vec![item], more: false })
         }
         _ => {
-            let problem =
-                ProblemDetails { commit: Some(9), revision: Some(8), ..ProblemDetails::new(ProblemCode::NotFound, "") };
+            let mut problem = ProblemDetails::new(ProblemCode::NotFound, "");
+            problem.commit = Some(9);
+            problem.revision = Some(8);
             response(404, &[], &serde_json::to_vec(&problem).unwrap())
         }
     }

@@ -232,9 +232,6 @@ impl Plan {
         for image in &changes.add_images {
             let was_removed = state.removed_images.remove(image);
             let is_new = album.pictures.insert(*image);
-            if is_new && changes.old_versions_of(*image).all(|old| state.fully_named.contains(&old)) {
-                state.fully_named.insert(*image);
-            }
             if is_new || was_removed {
                 self.offer.insert(*image, Vec::new());
             }

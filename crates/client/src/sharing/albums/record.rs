@@ -64,9 +64,6 @@ pub struct AlbumState {
     pub ended_links: BTreeMap<String, LinkState>,
     /// Older clients drop this field, so each edit records the names of its inputs again (`plan/names.rs`).
     pub names: NamesByImage,
-    /// The images whose `names` have been recorded since their first version was added. Only releases 0.8.0 and 0.8.1
-    /// read this. They warn that any other image may have a duplicate that only an older client saw.
-    pub fully_named: BTreeSet<ImageId>,
 }
 
 /// What the owner intends one of the album's share links to allow.
@@ -122,7 +119,6 @@ impl AlbumRecord {
         album.pictures.retain(|image| !state.removed_images.contains(image));
         album.readers.retain(|recipient, _| !state.removed_recipients.contains(recipient));
         state.names.retain(|image, _| album.pictures.contains(image));
-        state.fully_named.retain(|image| album.pictures.contains(image));
         state.former_images.append(&mut state.removed_images);
         state.former_recipients.append(&mut state.removed_recipients);
         has_removals

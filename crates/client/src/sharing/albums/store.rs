@@ -110,13 +110,6 @@ impl UserIdentity {
         self.directory.child(ALBUMS_DIRECTORY)?.rename(&album_file_name(name), &tombstone_file_name(name))
     }
 
-    /// Durably saves an album, and preserves the bookkeeping that its file already has.
-    // Only released programs call this. It is not in `deprecated.rs`, because it needs the private file layout.
-    pub fn save_album(&self, album: &Album) -> Result<(), SecretsError> {
-        let state = self.read_album_record(&album_file_name(&album.name))?.unwrap_or_default().state;
-        self.save_album_record(&AlbumRecord { album: album.clone(), state })
-    }
-
     pub(super) fn save_album_record(&self, record: &AlbumRecord) -> Result<(), SecretsError> {
         self.directory.child(ALBUMS_DIRECTORY)?.write(&album_file_name(&record.album.name), &album_record_json(record))
     }
@@ -189,13 +182,6 @@ impl UserIdentity {
                 Ok(true)
             }
         }
-    }
-
-    /// Removes an album's file, so that this machine forgets the album. Recipients keep their access, and no tombstone
-    /// remains.
-    // Only released programs call this. It is not in `deprecated.rs`, because it needs the private file layout.
-    pub fn delete_album(&self, name: &str) -> Result<(), SecretsError> {
-        self.directory.child(ALBUMS_DIRECTORY)?.remove(&album_file_name(name))
     }
 }
 

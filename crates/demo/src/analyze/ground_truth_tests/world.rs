@@ -14,8 +14,9 @@ use serde_json::json;
 
 use crate::cluster::clock_offset::Exchange;
 use crate::cluster::history::ClusterHistory;
-use crate::load::request_record::{LoadRequestRecord, in_completion_order};
+use crate::load::request_record::LoadRequestRecord;
 use crate::record::manifest::RunManifest;
+use crate::test_fixtures::in_completion_order;
 use crate::test_fixtures::{self, START_UNIX_MS as START};
 
 const BOOT: u64 = START - 100_000;

@@ -13,10 +13,11 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
 use crate::analyze::report::LoadTestReport;
+use crate::analyze::report::RunReport;
 use crate::analyze::run_analysis::analyze;
 use crate::console::terminal::ColorMode;
 use crate::load::request_record::LoadRequestRecord;
-use crate::render::summary::render_summary;
+use crate::render::summary::render_run_summary;
 use crate::test_fixtures::{assert_phrases, manifest, state_change, success_record};
 
 /// Clients that send to one queue of equal workers. Times are in milliseconds.
@@ -140,7 +141,7 @@ fn warm_up_does_not_hide_the_throughput() {
 
 #[test]
 fn summary_says_what_the_warm_up_contributed() {
-    let summary = |run: Run| render_summary(&run.report(), true, ColorMode::Off);
+    let summary = |run: Run| render_run_summary(&RunReport::from(&run.report()), true, ColorMode::Off);
     assert_phrases(&summary(Run::IN_STEP), &["includes 3 requests that outlasted the warm-up"]);
     assert_phrases(&summary(Run { job: 9000, ..Run::IN_STEP }), &["No request started after the warm-up"]);
     assert!(!summary(Run { warm_up: 0, ..Run::IN_STEP }).contains("warm-up"));

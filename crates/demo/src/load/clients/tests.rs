@@ -10,7 +10,6 @@ use image_cloud_client::{Job, JobAttempt, JobOutput};
 use tokio::sync::{mpsc, watch};
 
 use super::*;
-use crate::load::client_limits::MAX_IN_FLIGHT_PER_CLIENT;
 use crate::load::input_images::InputImage;
 use crate::load::load_shape::LoadShape;
 use crate::load::request_plan::LoadTestPlan;
@@ -81,7 +80,8 @@ async fn run(
     model: RequestArrivalModel,
     stop: watch::Receiver<bool>,
 ) -> LoadClientTestResult {
-    let limits = SharedClientLimits::new(None, MAX_IN_FLIGHT_PER_CLIENT);
+    let max_in_flight_per_client = 8;
+    let limits = SharedClientLimits::new(None, max_in_flight_per_client);
     run_with_limits(fake, clients, requests_each, model, stop, &limits).await
 }
 

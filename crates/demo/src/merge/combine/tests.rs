@@ -6,12 +6,11 @@ use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::analyze::report::{LoadTestReport, RunReport};
-use crate::analyze::statistics::RequestStatistics;
 use crate::cluster::clock_offset::NodeClock;
 use crate::cluster::history::Silence;
 use crate::load::load_shape::LoadShape;
-use crate::load::request_record::in_completion_order;
 use crate::render::text::render_run_report;
+use crate::test_fixtures::in_completion_order;
 use crate::test_fixtures::{self, START_UNIX_MS, assert_phrases, failed_record, success_record};
 
 /// Returns `count` requests of about `latency_ms` each, which span 10 s.
@@ -57,7 +56,7 @@ fn merged_run_has_all_requests_and_each_event_once_despite_wrong_clocks() {
     let (fast, mut slow) = (records(970, 10), records(30, 1000));
     slow.push(failed_record(30, "timeout", 0, 500));
     let merged = merge(&[run("b", 2000, 180_000, &slow), run("a", 0, 0, &fast)]).unwrap();
-    let (expected, report) = (RequestStatistics::from_records(&[fast, slow].concat()), report_of(&merged));
+    let (expected, report) = (test_fixtures::statistics(&[fast, slow].concat()), report_of(&merged));
     assert_eq!(report.metrics.latency_ms, expected.all.summary());
     assert_eq!(report.by_node, expected.by_node.iter().map(|(node, all)| (*node, all.into())).collect());
     assert_eq!((report.totals.duration_s, report.metrics.requests_per_sec), (12.0, 1000.0 / 12.0));

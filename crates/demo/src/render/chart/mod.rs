@@ -188,17 +188,6 @@ impl Canvas {
         )
     }
 
-    /// Returns the chart as an `<svg>` element for a page, with the proportions of a file. It needs [`STYLE`].
-    pub(crate) fn into_element(self) -> String {
-        let root = self.root_attributes();
-        let height = self.height;
-        let elements = figure::render_shapes(&self.shapes, height);
-        format!(
-            "<svg {root}>\n<svg x=\"{FILE_PLOT_LEFT}\" y=\"{FILE_PADDING}\" width=\"{FILE_PLOT_WIDTH}\" \
-             height=\"{height}\" overflow=\"visible\">\n{elements}</svg>\n</svg>\n"
-        )
-    }
-
     /// Returns the chart as a standalone SVG file with a white background.
     pub(crate) fn into_file(self) -> String {
         let root = self.root_attributes();

@@ -18,7 +18,7 @@ use crate::record::earlier_run;
 use crate::run::setup::SetupError;
 
 /// Returns the exit code.
-pub fn run(arguments: &CompareArguments, out: Option<&Path>) -> Result<u8> {
+pub fn run(arguments: &CompareArguments) -> Result<u8> {
     let paths = [arguments.before.as_path(), arguments.after.as_path()];
     let sides = match sides::read(paths) {
         Ok(sides) => sides,
@@ -29,7 +29,7 @@ pub fn run(arguments: &CompareArguments, out: Option<&Path>) -> Result<u8> {
     };
     let comparison = Comparison::of(sides.each_ref());
     let mut text = comparison.to_text();
-    if let Some(out) = out {
+    if let Some(out) = &arguments.out {
         let [before, after] = paths.map(quote);
         let command = format!("demo compare {before} {after}");
         write_files(out, &page::render_files(&comparison, sides, command, unix_millis()))?;

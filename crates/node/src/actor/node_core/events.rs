@@ -13,7 +13,7 @@ use image_cloud_base::protocol::placement::PlacementHints;
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::election::{ElectionInput, RaftView};
-use image_cloud_core::job_placement::{JobPlacementInput, place_job};
+use image_cloud_core::job_placement::JobPlacementInput;
 use image_cloud_core::node_lifecycle::NodeRecoveryInput;
 
 use super::{NodeCore, NodeCoreEffect, NodeTickMeasurements};
@@ -44,7 +44,7 @@ pub struct HeartbeatDetails {
 
 /// A node's response to one announced job.
 #[derive(Debug)]
-pub(crate) struct AnnouncementOutcome {
+pub struct AnnouncementOutcome {
     pub response: EncryptionResponse,
     /// Why the coordinator chose the node. `None` if the client did, or if the job was not placed.
     pub reason: Option<ExplainedChoice>,
@@ -107,18 +107,7 @@ impl NodeCore {
 
     /// Responds to a client's announcement of the jobs that it wants to run. Every node reports its instantaneous
     /// `load`. The coordinator also *places* each job, i.e. chooses the node that runs it.
-    pub fn on_announcement(
-        &mut self,
-        now: MonotonicTime,
-        requests: &[EncryptionRequest],
-        hints: PlacementHints,
-        load: NodeLoad,
-    ) -> Vec<EncryptionResponse> {
-        self.place_jobs(now, requests, hints, load).into_iter().map(|outcome| outcome.response).collect()
-    }
-
-    /// Like [`on_announcement`](Self::on_announcement), but also returns the reason for each placement.
-    pub(crate) fn place_jobs(
+    pub fn place_jobs(
         &mut self,
         now: MonotonicTime,
         requests: &[EncryptionRequest],
@@ -146,7 +135,7 @@ impl NodeCore {
                 // The client has already sent this job. The node's heartbeats count it, so adding it to the placement
                 // table would count it twice.
                 outcome.response.placement = Some(node);
-            } else if let Some(explained) = place_job(&mut self.placement, now, size, &mut hints) {
+            } else if let Some(explained) = self.placement.place(now, size, &mut hints) {
                 outcome.response.placement = Some(explained.choice.node);
                 outcome.reason = Some(explained);
             }

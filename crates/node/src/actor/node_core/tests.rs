@@ -94,7 +94,7 @@ pub fn won_by(node: u16, term: u64) -> ElectionResult {
 
 fn place(core: &mut NodeCore, now: MonotonicTime) -> Option<NodeId> {
     let job = JobSize { work: JobWork(1000), bytes: 1000 };
-    let choice = core.placement.place_with_reason(now, job, &mut PlacementHints::default())?;
+    let choice = core.placement.place(now, job, &mut PlacementHints::default())?.choice;
     Some(choice.node)
 }
 

@@ -23,7 +23,6 @@ export const RETRY_AFTER_DENIAL = 'You had no views left last time. If the sende
  * @property {string} name
  * @property {string} type The media type, as declared by the sender.
  * @property {boolean} counts
- * @property {number} [size]
  * @property {[number, number]} [dimensions]
  * @property {Thumbnail[]} [thumbnails]
  * @typedef {ManifestEntry & { viewsLeft: number, isCounted: boolean, thumbnail?: Thumbnail }} Photo
@@ -199,11 +198,10 @@ export class ShareLink {
    * Returns the JPEG thumbnail that the sender allowed, if any. Costs no view.
    * @param {Photo} photo
    */
-  async loadThumbnail({ file, key, size, thumbnail }) {
-    if (!thumbnail?.key || !size) return undefined;
+  async loadThumbnail({ file, key, thumbnail }) {
+    if (!thumbnail?.key) return undefined;
     const response = await this.request(`kept/${file}?from=${thumbnail.offset}`);
-    // Count from the end, because a node that runs release 0.2.0 sends the whole blob.
-    const ciphertext = response.subarray(thumbnail.offset - size).subarray(0, thumbnail.size);
+    const ciphertext = response.subarray(0, thumbnail.size);
     // AES-GCM is AES-CTR with the nonce, which is zero here, followed by a block counter that starts at 2.
     const counter = new Uint8Array(16);
     new DataView(counter.buffer).setUint32(NONCE_BYTES, 2 + thumbnail.offset / 16);

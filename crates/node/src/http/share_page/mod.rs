@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use actix_web::body::BoxBody;
 use actix_web::dev::{ServiceRequest, ServiceResponse};
-use actix_web::http::header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_SECURITY_POLICY, LOCATION, REFERRER_POLICY};
+use actix_web::http::header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_SECURITY_POLICY, REFERRER_POLICY};
 use actix_web::middleware::{DefaultHeaders, Next, from_fn};
 use actix_web::{App, HttpRequest, HttpResponse, Route, guard, web};
 use base64::Engine;
@@ -54,7 +54,6 @@ pub fn serve_share_links(listener: TcpListener, node: Arc<Node>) -> io::Result<s
             .wrap(from_fn(track_pauses_and_connection_age))
             .wrap(headers)
             .route("/readyz", web::get().to(super::share_link_health::readyz))
-            .service(web::resource(["/script.js", "/style.css"]).route(get_or_head().to(redirect_to_same_path)))
             .configure(|config| register_routes(config, ""))
             // A proxy may serve links under a path prefix without stripping it, so accept any prefix too.
             .configure(|config| register_routes(config, "/{prefix:.*}"))
@@ -93,14 +92,6 @@ fn get_or_head() -> Route {
 
 async fn get_page() -> HttpResponse {
     HttpResponse::Ok().content_type("text/html; charset=utf-8").body(DOCUMENT.html.as_str())
-}
-
-/// Redirects a request for `script.js` or `style.css` to the same path.
-///
-/// Only the page of release 0.2.0 requests these files, so a node of that release must be behind the same proxy. The
-/// redirect makes the browser repeat the request, which the proxy may then send to that node.
-async fn redirect_to_same_path(request: HttpRequest) -> HttpResponse {
-    HttpResponse::TemporaryRedirect().insert_header((LOCATION, request.path())).finish()
 }
 
 /// Derives the share link ID from the request's token. During a simulated failure, waits until the node recovers.

@@ -16,7 +16,7 @@ use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use tokio::sync::Semaphore;
 
 use super::backend::StoredCopy;
-use super::peers::{BlobSource, FetchError};
+use super::peers::BlobSource;
 use super::verify::verify_stream;
 use super::{BlobService, BlobTransferPermit, store_problem};
 
@@ -120,31 +120,6 @@ impl BlobService {
             }
         }
         Err(local_error)
-    }
-
-    /// Converts a download to a local file, storing the blob first if necessary.
-    // Only released programs call this. It is not in `deprecated.rs`, because it needs private fields.
-    pub(crate) async fn download_to_file(
-        &self,
-        download: BlobDownload,
-    ) -> Result<(File, BlobRef, BlobTransferPermit), ProblemDetails> {
-        let BlobDownload { blob, origin, permit } = download;
-        let copy = match origin {
-            Origin::Local(copy) => copy,
-            Origin::Peer(source, first_chunk) => {
-                let fetched = source.fetch(&*self.backend, blob, Some(first_chunk)).await;
-                // A failure of the peer needs no handling here, because `open` below then finds no copy.
-                if let Err(FetchError::Store(error)) = fetched {
-                    return Err(store_problem(error));
-                }
-                let stored = self.backend.open(blob).await.map_err(store_problem)?;
-                stored.ok_or_else(unavailable)?
-            }
-        };
-        let StoredCopy::File(file) = copy else {
-            return Err(ProblemDetails::new(ProblemCode::Internal, "the image is in a bucket, not in a local file"));
-        };
-        Ok((file, blob, permit))
     }
 }
 

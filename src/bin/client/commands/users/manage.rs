@@ -55,7 +55,7 @@ pub struct InviteArguments {
     #[arg(value_name = "NAME", value_parser = parse_name)]
     pub name: Option<String>,
     /// Print a read-only token, e.g. for Prometheus, instead of an invitation
-    #[arg(long, alias = "metrics", conflicts_with_all = ["name", "time"])]
+    #[arg(long, conflicts_with_all = ["name", "time"])]
     pub read_only: bool,
     /// How long the invitation is valid
     #[arg(long = "for", value_name = "TIME", default_value = "7d", value_parser = parse_duration)]

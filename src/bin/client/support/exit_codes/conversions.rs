@@ -37,13 +37,6 @@ fn exit_for_problem(code: ProblemCode) -> CliExitCode {
         | ProblemCode::Denied
         | ProblemCode::WrongCluster => CliExitCode::Denied,
         ProblemCode::BadImage => CliExitCode::Corrupt,
-        ProblemCode::TooLarge
-        | ProblemCode::TooSlow
-        | ProblemCode::CarrierTooSmall
-        | ProblemCode::Conflict
-        | ProblemCode::Forgotten
-        | ProblemCode::StorageFull
-        | ProblemCode::Internal => CliExitCode::Failure,
         ProblemCode::Busy
         | ProblemCode::NotActive
         | ProblemCode::NoClusterId
@@ -53,6 +46,7 @@ fn exit_for_problem(code: ProblemCode) -> CliExitCode {
         | ProblemCode::NoQuorum
         | ProblemCode::OutcomeUnknown
         | ProblemCode::Overloaded => CliExitCode::Unavailable,
+        _ => CliExitCode::Failure,
     }
 }
 
@@ -156,12 +150,7 @@ impl From<SecretsError> for CommandError {
             | SecretsError::NotAToken { .. }
             | SecretsError::Certificate { .. }
             | SecretsError::NoIdentity { .. } => CliExitCode::Corrupt,
-            SecretsError::IsCurrent { .. }
-            | SecretsError::TooManyKeys { .. }
-            | SecretsError::Exists { .. }
-            | SecretsError::KeysExist { .. }
-            | SecretsError::NoRandomness
-            | SecretsError::Issuing(_) => CliExitCode::Failure,
+            _ => CliExitCode::Failure,
         };
         CommandError::new(exit, error.to_string())
     }
@@ -172,10 +161,10 @@ impl From<ViewLeaseError> for CommandError {
         let exit = match error {
             ViewLeaseError::Store(error) => return error.into(),
             ViewLeaseError::Unreadable { .. } => CliExitCode::Corrupt,
-            ViewLeaseError::KeysReplaced { .. } => CliExitCode::Failure,
             ViewLeaseError::None => CliExitCode::NotFound,
             ViewLeaseError::Expired { .. } | ViewLeaseError::Spent => CliExitCode::Denied,
             ViewLeaseError::NotSoMany { .. } => CliExitCode::Usage,
+            _ => CliExitCode::Failure,
         };
         CommandError::new(exit, error.to_string())
     }
@@ -188,7 +177,7 @@ impl From<OutputWriteError> for CommandError {
             OutputWriteError::Closed => return CommandError::silent(CliExitCode::Failure),
             OutputWriteError::Io { source, .. } => exit_for_io(source),
             OutputWriteError::Terminal => CliExitCode::Usage,
-            OutputWriteError::Exists { .. } | OutputWriteError::Directory { .. } => CliExitCode::Failure,
+            _ => CliExitCode::Failure,
         };
         CommandError::new(exit, error.to_string())
     }
@@ -309,7 +298,7 @@ impl From<P2pTransferError> for CommandError {
             P2pTransferError::Disk { ref source, .. } | P2pTransferError::Port { ref source, .. } => {
                 exit_for_io(source)
             }
-            P2pTransferError::Tls(_) | P2pTransferError::Stopped { .. } => CliExitCode::Failure,
+            _ => CliExitCode::Failure,
         };
         CommandError::new(exit, error.to_string())
     }

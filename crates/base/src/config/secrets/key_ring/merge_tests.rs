@@ -19,13 +19,12 @@ fn install_ring(to: &Path, from: &Path) {
     copy_or_import(from, &SecretDirectory::open(to).unwrap()).unwrap();
 }
 
-/// Key sync before release 0.6.0.
-fn replace_if_newer(to: &Path, from: &Path) {
-    if let Some((current, old)) = export_if_newer(from, keys(to).current.id()).unwrap() {
-        let directory = SecretDirectory::open(to).unwrap();
-        directory.write(OLD_KEYS_FILE, &old).unwrap();
-        directory.write(CLUSTER_KEY_FILE, &current).unwrap();
-    }
+/// A faulty import, which discards the target's own rotations.
+fn replace_ring(to: &Path, from: &Path) {
+    let (current, old) = export(from).unwrap();
+    let directory = SecretDirectory::open(to).unwrap();
+    directory.write(OLD_KEYS_FILE, &old).unwrap();
+    directory.write(CLUSTER_KEY_FILE, &current).unwrap();
 }
 
 fn keys(directory: &Path) -> ClusterKeyRing {
@@ -88,19 +87,7 @@ fn rings_keep_every_unretired_key_and_converge() {
         assert_eq!(check_sequence(seed, merge_rings), Ok(()), "seed {seed}");
         assert_eq!(check_sequence(seed, install_ring), Ok(()), "seed {seed}");
     }
-    assert!((0..12).any(|seed| check_sequence(seed, replace_if_newer).is_err()), "the check should be able to fail");
-}
-
-#[test]
-fn keys_are_newer_only_for_a_peer_whose_key_is_old_or_retired() {
-    let root = tempfile::tempdir().unwrap();
-    let node = create_nodes(root.path(), 1).remove(0);
-    let [retired, old, current] = [(); 3].map(|()| rotate(&node).unwrap());
-    retire(&node, retired).unwrap();
-    let unknown = KeyId([7; 8]);
-    let exported = [retired, old, current, unknown].map(|peer_key| export_if_newer(&node, peer_key).unwrap());
-    let files = Some(export(&node).unwrap());
-    assert_eq!(exported, [files.clone(), files, None, None]);
+    assert!((0..12).any(|seed| check_sequence(seed, replace_ring).is_err()), "the check should be able to fail");
 }
 
 /// An older release has rotated with an arbitrary clock, and the second node has missed the last rotation.

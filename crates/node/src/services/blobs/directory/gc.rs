@@ -7,20 +7,16 @@
 //! directory. A cluster that does not own the root normally uses a subdirectory, but may also have blobs in the root.
 //! For such a cluster, the root is *foreign*.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use image_cloud_base::fs::{Staging, create_private_directory, replace_file};
 use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::fs::{remove_file, rename};
-use image_cloud_base::protocol::blobs::BlobRef;
 use image_cloud_base::protocol::user::UnixMillis;
-use image_cloud_base::time::unix_millis;
 use image_cloud_base::units::format::pluralize;
 use image_cloud_core::blob_lifecycle::{
-    BlobClaims, BlobCollector, BlobCopy, BlobGcAction, BlobInventory, BlobQuarantineTracker, QUARANTINE_PERIOD,
-    UnreferencedBlob,
+    BlobCopy, BlobGcAction, BlobQuarantineTracker, QUARANTINE_PERIOD, UnreferencedBlob,
 };
 use image_cloud_core::ledger::WithdrawnBlobTable;
 
@@ -64,21 +60,6 @@ impl BlobDirectory {
 }
 
 impl BlobStore {
-    /// Quarantines unreferenced blobs, and returns the referenced ones that are missing.
-    ///
-    /// # Errors
-    /// Fails if the directory cannot be read.
-    // Only released programs call this. It is not in `deprecated.rs`, because it needs private methods.
-    #[deprecated = "nodes collect garbage automatically"]
-    pub fn tidy(&self, referenced: &BTreeSet<BlobRef>) -> io::Result<BTreeSet<BlobRef>> {
-        let claims =
-            BlobClaims { referenced: referenced.iter().map(|file| file.hash).collect(), ..BlobClaims::default() };
-        let mut inventory = BlobInventory { copies: self.list_and_remove_abandoned()?, timers: None };
-        let actions = BlobCollector::default().plan(UnixMillis(unix_millis()), &mut inventory, &claims);
-        self.apply_all(actions);
-        Ok(referenced.iter().copied().filter(|file| !self.has(*file)).collect())
-    }
-
     /// Each node has its own timers: nodes that share a directory would otherwise count the same time several times.
     fn timers_path(&self, node: NodeId) -> PathBuf {
         self.quarantine_dir().join(format!("timers-{node}.json"))
@@ -166,6 +147,12 @@ mod tests {
     use image_cloud_base::id::ClusterId;
     use image_cloud_base::protocol::blobs::FileHash;
     use image_cloud_core::blob_lifecycle::CopyLocation;
+
+    use std::collections::BTreeSet;
+
+    use image_cloud_base::protocol::blobs::BlobRef;
+    use image_cloud_base::time::unix_millis;
+    use image_cloud_core::blob_lifecycle::{BlobClaims, BlobCollector, BlobInventory};
 
     use super::*;
     use crate::services::blobs::test_fixtures::{ALICE, BOB, NOW, TestLedger, blob, write_blob};

@@ -1,0 +1,57 @@
+//! The types that documented signatures mention, so that a program can name them. They are hidden, because
+//! documenting a type would freeze its fields and methods.
+
+pub use image_cloud_base::config::ClusterConfig;
+pub use image_cloud_base::config::secrets::{AdminToken, ClusterConnectionDetails, NodeSecrets, UserIdentityFile};
+pub use image_cloud_base::id::{Incarnation, LogPosition, MemberId, NodeLoad};
+pub use image_cloud_base::identity::{BlobKey, UserPrivateKeys, ViewKey};
+pub use image_cloud_base::protocol::address::HostAndPort;
+pub use image_cloud_base::protocol::blobs::{BlobRef, BlobStatus, FileHash, LostShare, LostShareList, OfferBlob};
+pub use image_cloud_base::protocol::cluster_version::ClusterVersion;
+pub use image_cloud_base::protocol::election::{
+    CampaignKind, CandidateStatus, ElectionDetails, ElectionResult, ProbeVerdict,
+};
+pub use image_cloud_base::protocol::election_cause::ElectionCause;
+pub use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
+pub use image_cloud_base::protocol::inbox::{InboxItem, InboxItemKind, InboxRequest, InboxResponse, UserPresence};
+pub use image_cloud_base::protocol::invitation::{CertificateFingerprint, InvitationCode};
+pub use image_cloud_base::protocol::job::ImageJobKind;
+pub use image_cloud_base::protocol::kv::{KvItem, KvListResponse, KvWatchEvent, StateHashResponse};
+pub use image_cloud_base::protocol::ledger::{KvOperation, KvPrecondition, LedgerTime};
+pub use image_cloud_base::protocol::ledger_error::InboxItemState;
+pub use image_cloud_base::protocol::load::{AddedLoad, CandidateLoadParts, LoadParts, PlannedTransfer};
+pub use image_cloud_base::protocol::log_tail::{LogTail, RaftLogEntrySummary};
+pub use image_cloud_base::protocol::membership::{
+    MemberList, MemberRole, MemberStatus, MembershipChangeKind, MembershipChangeRequest, MembershipChangeResponse,
+};
+pub use image_cloud_base::protocol::network_faults::NetworkLinkFault;
+pub use image_cloud_base::protocol::rights::{
+    ImageAuditEntry, ImageRightsAction, Link, UnwrappedAccessTerms, ViewBalance,
+};
+pub use image_cloud_base::protocol::share_links::{
+    CreateShareLinkRequest, CreateShareLinkResponse, ShareLinkImage, ShareLinkList, ShareLinkSummary,
+};
+pub use image_cloud_base::protocol::sharing_api::{
+    ClusterIdentityResponse, ImageRightsActionRequest, ImageRightsActionResponse, ImageRightsLookupRequest,
+    InvitationResponse, OwnedImage, OwnerDetails, RegisterUserRequest, RightsInfo, SealedImageHeaderRequest,
+    SealedImageHeaderResponse, UserChangeResponse,
+};
+pub use image_cloud_base::protocol::status::{
+    ClockSkew, ClusterUpgradeResponse, NodeHealthWarning, NodeResources, PeerStatus, RaftRole, ResourceWarningKind,
+    StaleData,
+};
+pub use image_cloud_base::protocol::user::{BodyHash, PublicKey, User, UserPublicKeys};
+pub use image_cloud_client::api::{
+    BackupArchiveDownload, BackupDownload, KvLookupResult, NodeRestartOutcome, RemainingVoters, RunningNode,
+    UserRequestSigner,
+};
+pub use image_cloud_client::jobs::{ImageOwnershipTerms, JobAttempt, JobPlacementSource};
+pub use image_cloud_client::keystore::{AdministeredCluster, CatalogEntry, OriginalImageHash, UserIdentity};
+pub use image_cloud_client::observe::{ClusterUpgradeStatus, NodeOverview};
+pub use image_cloud_client::sharing::audit::ImageAuditReport;
+pub use image_cloud_client::sharing::output_file::PendingOutputWriter;
+pub use image_cloud_client::sharing::{
+    CreatedShareLink, DecryptedInboxItem, DecryptedShareLink, LinkImageWarning, PreparedImageView, PreviewMetadata,
+    SavedImageView, ShareLinkEditor, ShareLinkImageCopy, ShareLinkLimits, UploadedBlob, UserNames, ViewLeaseReceipt,
+};
+pub use image_cloud_image::{ImageAccessTerms, PublicSealHeader, SealedImageHeader};
