@@ -398,28 +398,6 @@ async fn album_edits_after_restore_do_not_expose_images() {
     assert_eq!(count_viewable_images(&fixture, &trip_url).await, 1, "the next edit should reapply the removal");
 }
 
-/// Until the upgrade is finalized, new blobs are stored where release 0.2.0 expects them. They must not cause the
-/// cluster to adopt the directory.
-#[tokio::test(flavor = "multi_thread")]
-async fn uploads_at_version_8_do_not_adopt_blob_directory() {
-    let mut cluster = TestCluster::configure(1, "");
-    let directory = cluster.directory().join("data/kept");
-    fs::create_dir_all(&directory).unwrap();
-    fs::write(directory.join("ab".repeat(32)), "a blob of another cluster").unwrap();
-    backdate(&directory);
-    let foreign_blobs = list_blobs(&directory);
-    let version_8_env = [("CLOUD_NEWEST", "8".into())];
-    cluster.spawn_with_env(1, &version_8_env);
-    let mut fixture = SharingFixture::with_cluster(cluster, &["alice", "bob"]).await;
-    fixture.run_ok("share @photo.png --to bob=1 --user alice").await;
-    assert_eq!(list_blobs(&directory).len(), 2);
-    fixture.run_ok("withdraw 1 --user alice").await;
-    fixture.cluster.stop(1).await;
-    fixture.cluster.spawn_with_env(1, &version_8_env);
-    wait_for_log(&fixture, "(withdrawn)").await;
-    assert!(list_blobs(&directory) == foreign_blobs && !directory.join("cluster.id").exists());
-}
-
 mod slow {
     use super::*;
 

@@ -1,12 +1,14 @@
-//! A new cluster reaches the newest version that its members support, whichever node stops during its first election.
-//! Only debug builds can emulate older releases and inject panics.
+//! A new cluster reaches the newest version that its members support, whichever node stops during its first election,
+//! and logs no write before it has a version. Only debug builds can emulate a later release and inject panics.
 #![cfg(debug_assertions)]
 
 use std::fs;
 use std::time::Duration;
 
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
+use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::join::RELEASE;
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::test_effort::is_thorough;
 use image_cloud_base::time::now;
 use image_cloud_node::data_dir::DataDir;
@@ -14,6 +16,8 @@ use serde_json::{Value, json};
 use testkit::{RELAXED_TIMINGS, TestCluster, WAIT_TIMEOUT, wait_for};
 
 const NODES: [u16; 3] = [1, 2, 3];
+/// The cluster version of an emulated later release.
+const NEXT: ClusterVersion = ClusterVersion(ClusterVersion::NEWEST.0 + 1);
 /// The voters, the leader's empty entry, the version and the election record.
 const FIRST_ENTRIES: usize = 4;
 
@@ -55,17 +59,17 @@ async fn successor_sets_the_newest_version_that_the_stopped_leader_supports() {
     let mut cluster = TestCluster::configure(3, RELAXED_TIMINGS);
     fs::write(cluster.directory().join("first-version"), "").unwrap();
     for id in NODES {
-        spawn_release(&mut cluster, id, ClusterVersion::NEWEST);
+        spawn_release(&mut cluster, id, NEXT);
     }
     let has_panicked = |id: &u16| cluster.log(*id).contains("injected panic");
     let first_leader = wait_for("the first leader stops", async || NODES.into_iter().find(has_panicked)).await;
     cluster.wait_for_exit(first_leader).await;
     let reports_wait = |id: &u16| cluster.log(*id).contains("must reach every member");
     wait_for("a successor waits for it", async || NODES.into_iter().find(reports_wait)).await;
+    cluster.run_client_ok("set color blue").await;
 
-    let older = ClusterVersion(ClusterVersion::NEWEST.0 - 2);
-    spawn_release(&mut cluster, first_leader, older);
-    assert_starts_at(&cluster, older).await;
+    spawn_release(&mut cluster, first_leader, ClusterVersion::NEWEST);
+    assert_starts_at(&cluster, ClusterVersion::NEWEST).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -98,34 +102,83 @@ async fn check_kill(victim: u16, entries: usize) {
     assert_starts_at(&cluster, ClusterVersion::NEWEST).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn empty_cluster_of_an_older_release_keeps_its_version_until_the_upgrade_is_finished() {
-    for older in [ClusterVersion::OLDEST, ClusterVersion(ClusterVersion::NEWEST.0 - 1)] {
-        let mut cluster = TestCluster::configure(1, RELAXED_TIMINGS);
-        spawn_release(&mut cluster, 1, older);
-        wait_for_election_record(&cluster).await;
-        let (_, advice, _) = cluster.run_client("upgrade").await;
-        assert!(advice.contains(&format!("install {RELEASE} on one machine")), "{advice}");
-        cluster.kill(1);
-
-        cluster.spawn(1);
-        wait_for_election_record(&cluster).await;
-        cluster.run_client_ok("set color blue").await;
-        let (_, _, refusal) = cluster.run_client("upgrade finish").await;
-        assert!(refusal.contains("pass --yes"), "{refusal}");
-        assert_eq!(cluster.wait_for_status(1).await.level, older);
-        finish_upgrade(&cluster).await;
+/// Returns the problem, unless the node commits the write. Returns `None` if the node does not respond.
+async fn try_write(cluster: &TestCluster, id: u16) -> Option<Result<(), ProblemDetails>> {
+    let request = testkit::http::client().put(format!("{}/api/v1/kv/early", cluster.url(id))).body("write");
+    let response = request.send().await.ok()?;
+    if response.status().is_success() {
+        return Some(Ok(()));
     }
+    Some(Err(serde_json::from_slice(&response.bytes().await.ok()?).unwrap()))
 }
 
-/// Finishes the upgrade, and checks that no command then suggests a further step.
-async fn finish_upgrade(cluster: &TestCluster) {
+#[tokio::test(flavor = "multi_thread")]
+async fn no_write_is_logged_before_the_version() {
+    let mut cluster = TestCluster::configure(3, RELAXED_TIMINGS);
+    for id in NODES {
+        cluster.spawn(id);
+    }
+    // `wait_for` polls too slowly to have a write waiting when the first leader is elected.
+    let deadline = now() + WAIT_TIMEOUT;
+    let write_early = async |id| {
+        while try_write(&cluster, id).await != Some(Ok(())) {
+            assert!(now() < deadline, "node {id} accepted no write");
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    futures::future::join_all(NODES.map(write_early)).await;
+
+    let entries = wait_for_election_record(&cluster).await;
+    let position = |text| entries.iter().position(|entry| entry.contains(text)).expect(text);
+    assert!(position("cluster version") < position("early"), "{entries:#?}");
+}
+
+/// A leader of release 0.7 or 0.8 leaves old data at its version.
+#[tokio::test(flavor = "multi_thread")]
+async fn node_rejects_writes_until_its_leader_raises_the_version() {
+    let mut cluster = TestCluster::configure(1, RELAXED_TIMINGS);
+    fs::write(cluster.directory().join("keep-version"), "").unwrap();
+    spawn_release(&mut cluster, 1, ClusterVersion::NEWEST);
+    wait_for_election_record(&cluster).await;
+
+    let problem = try_write(&cluster, 1).await.unwrap().unwrap_err();
+    assert_eq!(problem.code, ProblemCode::NoClusterId);
+    assert!(problem.retry_after_ms.is_some() && problem.detail.contains("client upgrade finish"), "{problem:?}");
+    let bulk =
+        json!({"requests": [{"write": {"id": "1".repeat(32), "operations": [{"op": "add", "key": "n", "by": 1}]}}]});
+    let response = cluster.post_json(1, "/api/v1/bulk", &bulk.to_string()).await.text().await.unwrap();
+    assert!(response.contains("no_cluster_id"), "{response}");
+    let readiness = async || testkit::http::get(cluster.url(1) + route::READYZ_FOR_STORE).await.unwrap().status();
+    assert_eq!(readiness().await, 503);
+    let (_, stdout, stderr) = cluster.run_client("status").await;
+    assert!((stdout + &stderr).contains("reject writes"));
+
+    cluster.run_client_ok("upgrade finish --yes").await;
+    assert_eq!(try_write(&cluster, 1).await, Some(Ok(())));
+    assert_eq!(readiness().await, 200);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn empty_cluster_keeps_its_version_under_a_later_release_until_the_upgrade_is_finished() {
+    let mut cluster = TestCluster::configure(1, RELAXED_TIMINGS);
+    cluster.spawn(1);
+    wait_for_election_record(&cluster).await;
+    cluster.kill(1);
+
+    spawn_release(&mut cluster, 1, NEXT);
+    wait_for_election_record(&cluster).await;
+    cluster.run_client_ok("set color blue").await;
+    let (_, _, refusal) = cluster.run_client("upgrade finish").await;
+    assert!(refusal.contains("pass --yes"), "{refusal}");
+    assert_eq!(cluster.wait_for_status(1).await.level, ClusterVersion::NEWEST);
+
     let (_, stdout, stderr) = cluster.run_client("upgrade finish --yes --output json").await;
     let result: Value = serde_json::from_str(&stdout).expect(&stderr);
-    assert_eq!(result, json!({ "level": ClusterVersion::NEWEST, "is_finished": true }));
-    let has_newest = async || cluster.status(1).await.filter(|status| status.level == ClusterVersion::NEWEST);
-    wait_for("the node reports the new version", has_newest).await;
+    assert_eq!(result, json!({ "level": NEXT, "is_finished": true }));
+    let has_next = async || cluster.status(1).await.filter(|status| status.level == NEXT);
+    wait_for("the node reports the new version", has_next).await;
 
+    // No command suggests a further step.
     let (_, progress, _) = cluster.run_client("upgrade").await;
     assert_eq!(progress.trim_end(), format!("all nodes run release {RELEASE}; no upgrade is in progress"));
     let (_, stdout, stderr) = cluster.run_client("status").await;

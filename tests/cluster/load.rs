@@ -1,6 +1,5 @@
 //! Added load with real processes.
 
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::job::{EncryptionResponse, route};
 use serde_json::json;
 use testkit::{RELAXED_TIMINGS, TestCluster, wait_for};
@@ -46,10 +45,6 @@ async fn added_load_diverts_jobs_and_is_explained() {
     // Load the follower with the lower ID, which would win a tie.
     let followers: Vec<u16> = cluster.running().into_iter().filter(|id| *id != leader).collect();
     let (loaded, idle) = (followers[0], followers[1]);
-    wait_for("heartbeats include load reports", async || {
-        (cluster.status(loaded).await?.level >= ClusterVersion::LOAD_REPORTS).then_some(())
-    })
-    .await;
     cluster.run_client_ok(&format!("load {loaded} --add 20 --for 10m")).await;
     wait_for("the other follower sees the load", async || {
         cluster.status(idle).await?.peers.into_iter().find(|peer| peer.node.0 == loaded && peer.load >= 20.0.into())

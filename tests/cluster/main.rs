@@ -19,6 +19,7 @@ mod membership;
 mod node_data;
 mod node_failures;
 mod node_runner;
+mod old_data;
 mod p2p;
 mod partition;
 mod pauses;

@@ -1,14 +1,13 @@
 //! Rolling upgrade tests: nodes are upgraded one at a time while clients write, and each can be rolled back until the
 //! upgrade is finalized.
 //!
-//! By default, the current binary emulates the previous release. `.ci/mixed` runs the same tests against the real one,
-//! from the directory in `OLD_PROGRAMS`.
+//! The current binary emulates the next cluster version. By default, it is also the previous release. `.ci/mixed` runs
+//! the same tests against the real one, from the directory in `OLD_PROGRAMS`.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use image_cloud_base::config::max_supported_version;
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation};
 use image_cloud_base::time::{MonotonicTime, now};
@@ -20,6 +19,8 @@ use testkit::{RELAXED_TIMINGS, TestCluster, env_or, wait_for};
 /// A log short enough that a restarted node needs a snapshot, possibly from a node of another release.
 const SHORT_LOG: &str = "[log]\nsnapshot_entries = 50\nkeep_entries = 5\n";
 
+const NEXT: ClusterVersion = ClusterVersion(14);
+
 /// An earlier release.
 struct OldRelease {
     version: ClusterVersion,
@@ -28,18 +29,11 @@ struct OldRelease {
 
 impl OldRelease {
     fn previous() -> OldRelease {
-        let version = ClusterVersion(12);
-        match std::env::var_os("OLD_PROGRAMS") {
-            Some(directory) => OldRelease { version, binary: PathBuf::from(directory).join("cloud-node") },
-            None => OldRelease::emulated(version),
-        }
-    }
-
-    fn emulated(version: ClusterVersion) -> OldRelease {
-        if !cfg!(debug_assertions) {
-            panic!("a release build cannot emulate an older release; hint: use a debug build");
-        }
-        OldRelease { version, binary: env!("CARGO_BIN_EXE_cloud-node").into() }
+        let binary = match std::env::var_os("OLD_PROGRAMS") {
+            Some(directory) => PathBuf::from(directory).join("cloud-node"),
+            None => env!("CARGO_BIN_EXE_cloud-node").into(),
+        };
+        OldRelease { version: ClusterVersion(13), binary }
     }
 
     /// Starts a node running this release.
@@ -55,6 +49,14 @@ impl OldRelease {
         cluster.wait_until_stable().await;
         cluster
     }
+}
+
+/// Starts a node of a release with the next cluster version.
+fn spawn_next(cluster: &mut TestCluster, id: u16) {
+    if !cfg!(debug_assertions) {
+        panic!("a release build cannot emulate another release; hint: use a debug build");
+    }
+    cluster.spawn_with_env(id, &[("CLOUD_NEWEST", NEXT.0.to_string().into())]);
 }
 
 /// Restarts a node using `spawn` and waits until it has rejoined.
@@ -107,15 +109,7 @@ impl BackgroundCounterWriters {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rolling_upgrade_supports_rollback_until_finalized() {
-    check_rolling_upgrade(&OldRelease::previous()).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn rolling_upgrade_can_skip_a_release() {
-    check_rolling_upgrade(&OldRelease::emulated(ClusterVersion(8))).await;
-}
-
-async fn check_rolling_upgrade(old: &OldRelease) {
+    let old = OldRelease::previous();
     let _shared = testkit::HOST_LOCK.read().await;
     let mut cluster = old.start_cluster().await;
     let writers = BackgroundCounterWriters::start(&cluster, env_or("WRITERS", 4));
@@ -124,13 +118,13 @@ async fn check_rolling_upgrade(old: &OldRelease) {
         panic!("expected two followers")
     };
 
-    restart_with(&mut cluster, first, TestCluster::spawn).await;
+    restart_with(&mut cluster, first, spawn_next).await;
     let (code, _, stderr) = cluster.run_client("upgrade finish --yes").await;
     assert!(code == 1 && stderr.contains("cannot finish the upgrade: node"), "{code}: {stderr}");
-    restart_with(&mut cluster, second, TestCluster::spawn).await;
+    restart_with(&mut cluster, second, spawn_next).await;
     restart_with(&mut cluster, second, |cluster, id| old.spawn(cluster, id)).await;
-    restart_with(&mut cluster, second, TestCluster::spawn).await;
-    restart_with(&mut cluster, third, TestCluster::spawn).await;
+    restart_with(&mut cluster, second, spawn_next).await;
+    restart_with(&mut cluster, third, spawn_next).await;
     assert_eq!(
         cluster.wait_for_status(first).await.level,
         old.version,
@@ -145,10 +139,8 @@ async fn check_rolling_upgrade(old: &OldRelease) {
     let summary = format!("the upgrade is finished; all nodes run release {}", env!("CARGO_PKG_VERSION"));
     assert!(stderr.contains(&summary), "{stderr}");
     for id in 1..=3 {
-        wait_for("the cluster version is raised", async || {
-            (cluster.status(id).await?.level == max_supported_version()).then_some(())
-        })
-        .await;
+        wait_for("the cluster version is raised", async || (cluster.status(id).await?.level == NEXT).then_some(()))
+            .await;
     }
     let acknowledged = writers.finish().await;
     assert_eq!(cluster.run_client("get sum").await.1.trim(), acknowledged.to_string());
@@ -162,7 +154,7 @@ async fn check_rolling_upgrade(old: &OldRelease) {
     let log = cluster.log(third);
     assert!(log.contains("the release that wrote it"), "{log}");
     assert!(!log.contains("damaged") && !log.contains("corrupt"), "{log}");
-    cluster.spawn(third);
+    spawn_next(&mut cluster, third);
     cluster.wait_until_stable().await;
     cluster.assert_replicas_converge(&[1, 2, 3]).await;
 
@@ -176,28 +168,28 @@ async fn check_rolling_upgrade(old: &OldRelease) {
     cluster.run_client_ok("get sum").await;
 }
 
-/// A new cluster starts at the newest cluster version automatically, unless a node runs an older release. Even then, a
-/// new node can be admitted.
+/// A new cluster starts at the newest cluster version automatically, unless a node runs an older release.
 #[tokio::test(flavor = "multi_thread")]
 async fn new_cluster_starts_at_highest_common_version() {
     let _shared = testkit::HOST_LOCK.read().await;
-    let cluster = TestCluster::single("").await;
-    wait_for("the cluster version is raised", async || {
-        (cluster.status(1).await?.level == max_supported_version()).then_some(())
-    })
-    .await;
+    let mut cluster = TestCluster::configure(1, "");
+    spawn_next(&mut cluster, 1);
+    wait_for("the cluster version is raised", async || (cluster.status(1).await?.level == NEXT).then_some(())).await;
     let (_, stdout, _) = cluster.run_client("upgrade").await;
     assert!(stdout.contains("no upgrade is in progress"), "{stdout}");
 
     let mut cluster = TestCluster::configure(3, &[RELAXED_TIMINGS, SHORT_LOG].concat());
     OldRelease::previous().spawn(&mut cluster, 1);
-    (2..=3).for_each(|id| cluster.spawn(id));
+    for id in 2..=3 {
+        spawn_next(&mut cluster, id);
+    }
     cluster.wait_until_stable().await;
-    cluster.kill(1);
-    cluster.join(4, 1);
-    cluster.wait_for_status(4).await;
-    cluster.run_client_ok(&cluster.membership_command("replace", 4)).await;
-    cluster.wait_until_stable().await;
-    cluster.assert_replicas_converge(&[2, 3, 4]).await;
+    cluster.run_client_ok("set color blue").await;
+    let has_history = async || cluster.status(2).await?.cause;
+    wait_for("the first election is recorded", has_history).await;
+    assert_eq!(cluster.wait_for_status(2).await.level, OldRelease::previous().version);
+
+    restart_with(&mut cluster, 1, spawn_next).await;
     cluster.run_client_ok("upgrade finish --yes").await;
+    cluster.assert_replicas_converge(&[1, 2, 3]).await;
 }

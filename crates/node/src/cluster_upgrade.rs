@@ -1,19 +1,24 @@
-//! Raises the cluster version ([`ClusterVersion`]) once every member runs a binary that supports it. New clusters do this
-//! automatically.
+//! Raises the cluster version ([`ClusterVersion`]), which some stored names call *level*.
 //!
-//! The cluster version determines which formats and messages the members may use. Some released names call it *level*.
+//! Every log begins at version 7, whether the cluster is new or an old release has run it. There are three ways up:
 //!
-//! Every log begins at the oldest version, so a new cluster must be told apart from one that an older release has run,
-//! which may still want to roll back. The sign is the election history, to which every release adds its elections:
+//! | To | When | Needs |
+//! |---|---|---|
+//! | [`ClusterVersion::OLDEST`] | As soon as a node leads | A majority. The handshake admits no peer that lacks this version. |
+//! | The newest version that all members support | A new cluster's first election | Every member |
+//! | This binary's newest version | `client upgrade finish` | Every member |
+//!
+//! A new cluster must be told apart from one that an earlier release has run, which may still want to roll back. The
+//! sign is the election history, to which every release adds its elections:
 //!
 //! ```text
 //! 1  voters set to nodes 1, 2 and 3
-//! 2  new leader started its term      the cluster is new: no version, and no recorded election
+//! 2  new leader started its term
 //! 3  cluster version set to 0.7.0     if the leader stops before this entry, any successor writes it
-//! 4  node 1 was elected in term 1     waits for entry 3, because it erases the sign
+//! 4  node 1 was elected in term 1     waits for the version entries, because it erases the sign
 //! ```
 //!
-//! So a cluster that an older release stopped before its first record also counts as new.
+//! So a cluster that was stopped before its first record also counts as new.
 
 use std::time::Duration;
 
@@ -25,7 +30,7 @@ use image_cloud_base::protocol::peer_frame::VersionMismatchError;
 use image_cloud_core::election::RaftView;
 use thiserror::Error;
 
-use crate::panic_injection::panic_if_requested;
+use crate::panic_injection::{panic_if_requested, take_failure_request};
 use crate::pause;
 use crate::raft::error::stale_write_error;
 use crate::raft::{ProposeError, RaftCommand, RaftNode};
@@ -33,7 +38,10 @@ use crate::transport::framing::PeerProtocolError;
 use crate::transport::{CONNECT_TIMEOUT, DialError, PeerPool};
 
 /// Each attempt costs a handshake with every member, and a stopped member takes seconds to return.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+const HANDSHAKE_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// A proposal fails if the leader changes. This node may be elected again soon, and writes wait for the entry.
+const PROPOSAL_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Failure to raise the cluster version.
 #[derive(Debug, Error)]
@@ -96,32 +104,54 @@ async fn check_support(
     }
 }
 
-/// Returns once the cluster's first version is decided. Runs on every node, and acts while that node leads a new
-/// cluster. The node must not record an election before this returns.
+/// Returns once the cluster has the version that it starts with. Runs on every node, and acts while that node leads.
+/// The node must not record an election before this returns.
 pub async fn initialize_cluster_version(raft: RaftNode, peers: PeerPool) {
-    let node = raft.group().me().node;
-    let mut is_wait_reported = false;
-    while wait_to_lead_new_cluster(&raft).await {
+    // Tests can make this node act like a leader of release 0.8, which leaves old data at its version.
+    if take_failure_request("keep-version") {
+        return;
+    }
+    raise_to_oldest_version(&raft).await;
+    raise_new_cluster(&raft, &peers).await;
+}
+
+async fn raise_to_oldest_version(raft: &RaftNode) {
+    let is_too_old = || raft.cluster_version() < ClusterVersion::OLDEST;
+    while wait_to_lead_while(raft, is_too_old).await {
         panic_if_requested("first-version");
-        let Err(error) = raise_to_common_version(&raft, &peers).await else { return };
+        let result = raft.group().propose(RaftCommand::Level(ClusterVersion::OLDEST)).await;
+        if result.is_err() {
+            tokio::time::sleep(PROPOSAL_RETRY_DELAY).await;
+        }
+    }
+}
+
+async fn raise_new_cluster(raft: &RaftNode, peers: &PeerPool) {
+    let node = raft.group().me().node;
+    let is_new = || {
+        let has_history = raft.group().machine().last_recorded_election().is_some();
+        !has_history && raft.cluster_version() == ClusterVersion::OLDEST
+    };
+    let mut is_wait_reported = false;
+    while wait_to_lead_while(raft, is_new).await {
+        let Err(error) = raise_to_common_version(raft, peers).await else { return };
         if matches!(error, UpgradeError::Unreachable { .. }) && !is_wait_reported {
             log::info!("node {node}: the new cluster must reach every member before it enables its features: {error}");
             is_wait_reported = true;
         }
-        tokio::time::sleep(RETRY_DELAY).await;
+        tokio::time::sleep(HANDSHAKE_RETRY_DELAY).await;
     }
 }
 
-/// Waits until this node leads a new cluster. Returns `false` once the cluster is not new, or Raft has stopped.
-async fn wait_to_lead_new_cluster(raft: &RaftNode) -> bool {
+/// Waits until this node leads, and has applied the log that it inherited. Returns `false` once `condition` does not
+/// hold, or Raft has stopped.
+async fn wait_to_lead_while(raft: &RaftNode, condition: impl Fn() -> bool) -> bool {
     let node = raft.group().me().node;
     let mut views = raft.views();
     let mut replay = LogReplay::default();
     loop {
         let view = views.borrow_and_update().clone();
-        let has_version = raft.cluster_version() > ClusterVersion::UNVERSIONED;
-        let has_history = raft.group().machine().last_recorded_election().is_some();
-        if has_version || has_history {
+        if !condition() {
             return false;
         }
         if view.leader == Some(node) && replay.advance(&view) {
@@ -133,7 +163,7 @@ async fn wait_to_lead_new_cluster(raft: &RaftNode) -> bool {
     }
 }
 
-/// A leader's wait until it has applied the log that it inherited. Before that, any cluster may look new.
+/// A leader's wait until it has applied the log that it inherited. Before that, any cluster may look new or old.
 #[derive(Default)]
 struct LogReplay {
     /// The end of the log when it first had an entry of the leader's term. Later writes do not prolong the wait.

@@ -363,9 +363,7 @@ impl TestCluster {
             let mut coordinators = Vec::new();
             for id in &running {
                 let status = self.status(*id).await?;
-                // A new cluster sets its version before it records its first election, unless it keeps the oldest.
-                let has_version = status.level > ClusterVersion::UNVERSIONED || status.cause.is_some();
-                if status.state != NodeState::Active || !has_version {
+                if status.state != NodeState::Active || status.level < ClusterVersion::OLDEST {
                     return None;
                 }
                 coordinators.push(status.coordinator?);

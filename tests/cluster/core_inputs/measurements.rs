@@ -2,13 +2,12 @@
 //! in the trace log. That shows what reaches `actor/traced.rs`, which calls the core, but not how the core uses it.
 
 use image_cloud_base::id::NodeLoad;
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::job::{EncryptionResponse, route};
 use image_cloud_base::protocol::status::RaftRole;
 use serde_json::json;
 use testkit::nemesis::clock_skew::ClockSkewInjector;
 use testkit::users::unique_request_id;
-use testkit::{RELAXED_TIMINGS, TestCluster, test_png, wait_for};
+use testkit::{TestCluster, test_png, wait_for};
 use tokio::task::JoinSet;
 
 use super::{NODES, field_values, followers, has_line, repeat_until, spawn, wait_for_line};
@@ -187,19 +186,5 @@ pub async fn sent_messages(cluster: &TestCluster) {
             Some(())
         })
         .await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(not(debug_assertions), ignore = "needs CLOUD_NEWEST")]
-async fn heartbeats_of_older_cluster_versions_appear_in_the_trace_log() {
-    let formats = [(ClusterVersion::OLDEST, "report: None"), (ClusterVersion::LOAD_REPORTS, "report: Some(")];
-    for (version, report) in formats {
-        let mut cluster = TestCluster::configure(2, RELAXED_TIMINGS);
-        for id in [1, 2] {
-            let command = cluster.node_command(id).env("CLOUD_NEWEST", version.0.to_string());
-            cluster.spawn_with_command(id, command.env("RUST_LOG", "trace"));
-        }
-        wait_for_line(&cluster, 1, &[&heartbeat_from(2), "state: Active", report, "acks: None"]).await;
     }
 }

@@ -38,8 +38,9 @@ const RELEASES: [(ClusterVersion, &str); 7] = [
 impl ClusterVersion {
     /// The version assumed for data and responses without one, as written by release 0.1.0.
     pub const UNVERSIONED: ClusterVersion = ClusterVersion(7);
-    /// The oldest version that this binary supports.
-    pub const OLDEST: ClusterVersion = ClusterVersion(7);
+    /// The oldest version at which this binary talks to peers and accepts writes. It still reads older data, and raises
+    /// its version first.
+    pub const OLDEST: ClusterVersion = ClusterVersion(13);
     /// The newest version that this binary supports.
     pub const NEWEST: ClusterVersion = ClusterVersion(13);
 

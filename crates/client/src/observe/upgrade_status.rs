@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
+use image_cloud_base::protocol::join::RELEASE;
 use image_cloud_base::protocol::status::NodeStatus;
 use serde::Serialize;
 
@@ -131,9 +132,13 @@ impl ClusterUpgradeStatus {
             return None;
         }
         let verb = if outdated.len() == 1 { "runs" } else { "run" };
+        let hint = if self.level < ClusterVersion::OLDEST {
+            self.step_to_oldest_version()
+        } else {
+            "upgrade the binary, or remove the node with `client members remove`".to_owned()
+        };
         Some(format!(
-            "cannot finish the upgrade: {} {verb} a release older than {}; hint: upgrade the binary, or remove the \
-             node with `client members remove`",
+            "cannot finish the upgrade: {} {verb} a release older than {}; hint: {hint}",
             format_nodes(&outdated),
             self.newest
         ))
@@ -146,6 +151,13 @@ impl ClusterUpgradeStatus {
         let outdated = self.nodes_not_supporting(*newest);
         let releases = self.releases();
         let target = self.target_release();
+        if *version < ClusterVersion::OLDEST {
+            let next_step = self.step_to_oldest_version();
+            return Some(format!(
+                "{releases}; the cluster version is {version}, at which releases from 0.9.0 reject writes. Next: \
+                 {next_step}"
+            ));
+        }
         if let Some(node) = incompatible.first() {
             return Some(format!(
                 "node {node} is incompatible: {releases}, and the cluster version is {version}; hint: install \
@@ -169,12 +181,28 @@ impl ClusterUpgradeStatus {
             "{releases}; the cluster version is {version}, so every node can still be rolled back. Next: {next_step}"
         ))
     }
+
+    /// Returns how a cluster below [`ClusterVersion::OLDEST`] gets there.
+    fn step_to_oldest_version(&self) -> String {
+        if !self.nodes_not_supporting(ClusterVersion::OLDEST).is_empty() {
+            // Nodes of this release do not talk to such a node, so a rolling upgrade is impossible.
+            return format!(
+                "make a backup, stop all nodes, and start them with release {RELEASE} (see docs/upgrade.md)"
+            );
+        }
+        match self.unreachable.first() {
+            Some(node) => format!("start node {node}"),
+            None => "make a backup, then run `client upgrade finish`".to_owned(),
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::observe::test_fixtures::status;
+
+    const NEXT: ClusterVersion = ClusterVersion(14);
 
     /// Builds the upgrade status of a cluster whose coordinator is node 2.
     fn upgrade(version: u16, specs: &[(u16, &str, u16)]) -> ClusterUpgradeStatus {
@@ -196,43 +224,46 @@ mod tests {
 
     #[test]
     fn each_upgrade_stage_reports_next_step() {
-        let (old, new) = (("0.1.0", 7), ("0.2.0", 8));
+        let (old, new) = (("0.8.4", 13), ("0.9.0", 14));
         let nodes = |releases: [(&'static str, u16); 3]| {
             [1, 2, 3].map(|node| (node, releases[usize::from(node) - 1].0, releases[usize::from(node) - 1].1))
         };
         for (version, releases, expected) in [
-            (7, [old, old, old], ""),
+            (13, [old, old, old], ""),
             (
-                7,
+                13,
                 [new, old, old],
-                "node 1 runs release 0.2.0, nodes 2 and 3 run release 0.1.0; the cluster version is 0.1.0, so \
-                 every node can still be rolled back. Next: restart node 3 with release 0.2.0",
+                "node 1 runs release 0.9.0, nodes 2 and 3 run release 0.8.4; the cluster version is 0.7.0, so \
+                 every node can still be rolled back. Next: restart node 3 with release 0.9.0",
             ),
             (
-                7,
+                13,
                 [new, new, new],
-                "all nodes run release 0.2.0; the cluster version is 0.1.0, so every node can still be rolled back. \
+                "all nodes run release 0.9.0; the cluster version is 0.7.0, so every node can still be rolled back. \
                  Next: verify the cluster, then run `client upgrade finish`",
             ),
-            (8, [new, new, new], ""),
+            (14, [new, new, new], ""),
             (
-                8,
+                14,
                 [new, new, old],
-                "node 3 is incompatible: nodes 1 and 2 run release 0.2.0, node 3 runs release 0.1.0, and the cluster \
-                 version is 0.2.0; hint: install 0.2.0 on node 3",
+                "node 3 is incompatible: nodes 1 and 2 run release 0.9.0, node 3 runs release 0.8.4, and the cluster \
+                 version is NEXT; hint: install 0.9.0 on node 3",
             ),
             (
-                8,
-                [new, new, ("0.2.1", 8)],
-                "node 3 runs release 0.2.1, nodes 1 and 2 run release 0.2.0; the cluster version is 0.2.0, so every \
+                14,
+                [new, new, ("0.9.1", 14)],
+                "node 3 runs release 0.9.1, nodes 1 and 2 run release 0.9.0; the cluster version is NEXT, so every \
                  node can still be rolled back. Next: install the same release on every node",
             ),
         ] {
-            assert_eq!(upgrade(version, &nodes(releases)).describe().unwrap_or_default(), expected);
+            assert_eq!(
+                upgrade(version, &nodes(releases)).describe().unwrap_or_default(),
+                expected.replace("NEXT", &NEXT.to_string())
+            );
         }
-        let blocker = upgrade(7, &nodes([new, old, old])).blocker().unwrap();
+        let blocker = upgrade(13, &nodes([new, old, old])).blocker().unwrap();
         assert!(
-            blocker.starts_with("cannot finish the upgrade: nodes 3 and 2 run a release older than 0.2.0;"),
+            blocker.starts_with(&format!("cannot finish the upgrade: nodes 3 and 2 run a release older than {NEXT};")),
             "{blocker}"
         );
     }
@@ -247,8 +278,8 @@ mod tests {
 
     #[test]
     fn advice_names_the_release_of_the_upgraded_nodes() {
-        for (version, advice) in [(12, "restart node 1 with release 0.8.0"), (13, "install 0.8.0 on node 1")] {
-            let description = upgrade(version, &[(1, "0.6.0", 12), (2, "0.8.0", 13)]).describe().unwrap();
+        for (version, advice) in [(13, "restart node 1 with release 0.9.1"), (14, "install 0.9.1 on node 1")] {
+            let description = upgrade(version, &[(1, "0.8.4", 13), (2, "0.9.1", 14)]).describe().unwrap();
             assert!(description.ends_with(advice), "{description}");
         }
     }
@@ -268,9 +299,20 @@ mod tests {
     }
 
     #[test]
+    fn cluster_below_the_oldest_version_is_never_advised_to_restart_one_node() {
+        for upgrade in all_two_node_upgrades().into_iter().filter(|upgrade| upgrade.level < ClusterVersion::OLDEST) {
+            let has_old_binary = upgrade.node_versions.iter().any(|software| software.release == "0.6.0");
+            let advice = if has_old_binary { "stop all nodes" } else { "`client upgrade finish`" };
+            assert!(upgrade.describe().unwrap().contains(advice), "{upgrade:?}");
+            assert!(upgrade.blocker().is_none_or(|blocker| blocker.contains(advice)), "{upgrade:?}");
+            assert!(!upgrade.is_finished());
+        }
+    }
+
+    #[test]
     fn upgrade_is_finished_only_if_no_step_is_left() {
         for upgrade in all_two_node_upgrades() {
-            let expected = !upgrade.has_mixed_releases() && upgrade.level == upgrade.newest;
+            let expected = !upgrade.has_mixed_releases() && upgrade.level == ClusterVersion(13);
             assert_eq!(upgrade.is_finished(), expected, "{upgrade:?}");
         }
     }
@@ -288,7 +330,7 @@ mod tests {
     /// With one node down, stopping a second would lose quorum.
     #[test]
     fn unavailable_node_must_be_started_first() {
-        let with_new_version = upgrade(7, &[(1, "0.2.0", 8), (2, "0.1.0", 7)]);
+        let with_new_version = upgrade(13, &[(1, "0.9.0", 14), (2, "0.8.4", 13)]);
         let with_same_version = upgrade(13, &[(1, "0.8.0", 13), (2, "0.7.0-dev", 13)]);
         for reachable in [with_new_version, with_same_version] {
             let upgrade = ClusterUpgradeStatus { unreachable: vec![NodeId(3)], ..reachable };

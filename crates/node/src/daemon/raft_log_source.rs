@@ -60,9 +60,9 @@ impl LogPositionSource for WeakRaftHandle {
         .boxed()
     }
 
-    /// Returns the cluster version.
+    /// Returns the version to require of peers. This keeps out old binaries even while the data is still old.
     fn level(&self) -> ClusterVersion {
         let current = self.raft.get().and_then(Weak::upgrade).map(|raft| raft.cluster_version());
-        current.unwrap_or_default().max(self.last_version)
+        current.unwrap_or_default().max(self.last_version).max(ClusterVersion::OLDEST)
     }
 }

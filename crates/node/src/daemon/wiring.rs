@@ -364,7 +364,8 @@ fn start_tasks(
     let blobs_for_key_sync = node.kept.clone();
 
     let heartbeats = heartbeats::send_heartbeats(node.clone(), heartbeat_settings(config));
-    let persist_version = persist_cluster_version::persist_cluster_version(directory.clone(), raft.as_ref().clone());
+    let persist_version =
+        persist_cluster_version::persist_cluster_version(directory.clone(), raft.as_ref().clone(), node.shared.clone());
     let housekeeping = housekeeping::run_housekeeping(options.clone(), directory.clone(), node.clone(), reloader);
     let tasks = [
         ("peer listener", peer_listener),

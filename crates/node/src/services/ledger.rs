@@ -17,6 +17,7 @@ use futures::{StreamExt, stream};
 use image_cloud_base::config::HttpConfig;
 use image_cloud_base::id::{MemberId, NodeId, RequestId};
 use image_cloud_base::protocol::address::HostAndPort;
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::ledger::{KvChange, LedgerCommandResult, LedgerWriteCommand, VersionedKeyValue};
 use image_cloud_base::protocol::membership::majority;
@@ -44,6 +45,9 @@ const ELECTION_RETRY_AFTER_MS: u64 = 20;
 
 /// `Retry-After` value before the cluster is bootstrapped, in milliseconds.
 const BOOTSTRAP_RETRY_AFTER_MS: u64 = 200;
+
+/// How long a write waits for a leader to raise the cluster version, which takes one commit.
+const WRITE_GATE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Permits shared by all held requests. Each takes one, plus one per 16 KiB written, so at most 1,024 requests and 16
 /// MiB are held.
@@ -119,11 +123,37 @@ impl LedgerService {
         is_overloaded.then(|| self.no_quorum_or_overloaded(OVERLOADED_DETAIL))
     }
 
+    /// Fails until the log has reached the oldest cluster version at which this binary writes. At an older version, the
+    /// ledger would not remember the write for long, and its snapshots would omit some tables.
+    pub(super) fn check_write_gate(&self) -> Result<(), ProblemDetails> {
+        if self.shared.write_gate.initialized() {
+            return Ok(());
+        }
+        let detail = format!(
+            "node {} accepts no writes until the cluster has version {}; hint: retry, and if this lasts, make a backup \
+             and run `client upgrade finish`",
+            self.shared.node(),
+            ClusterVersion::OLDEST
+        );
+        Err(ProblemDetails::new(ProblemCode::NoClusterId, detail).retry_after(BOOTSTRAP_RETRY_AFTER_MS))
+    }
+
+    async fn wait_for_write_gate(&self) -> Result<(), ProblemDetails> {
+        if self.shared.write_gate.initialized() {
+            return Ok(());
+        }
+        // This node may only be behind. If there is no leader or quorum, that is the more useful error.
+        self.read_barrier().await?;
+        let _ = timeout(WRITE_GATE_TIMEOUT, self.shared.write_gate.wait()).await;
+        self.check_write_gate()
+    }
+
     /// Commits a write, forwarding it to the leader if necessary.
     ///
     /// # Errors
     /// Fails if there is no leader or quorum, the cluster is overloaded, or the outcome is unknown.
     pub async fn write(&self, write: LedgerWriteCommand) -> Result<AppliedWrite, ProblemDetails> {
+        self.wait_for_write_gate().await?;
         let maybe_applied = AtomicBool::new(false);
         let attempt = async || {
             self.check_leader_is_current()?;
@@ -159,6 +189,9 @@ impl LedgerService {
     ) -> Vec<Result<LedgerCommandResult, ProblemDetails>> {
         if writes.is_empty() {
             return Vec::new();
+        }
+        if let Err(problem) = self.wait_for_write_gate().await {
+            return vec![Err(problem); writes.len()];
         }
         let bulk_write = timeout(REQUEST_TIMEOUT, async {
             match self.raft.write_bulk(writes.clone()).await {

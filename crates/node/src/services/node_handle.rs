@@ -276,7 +276,7 @@ impl Node {
             return Err(ProblemDetails::new(ProblemCode::NoQuorum, detail).retry_after(RETRY_AFTER_MS));
         }
         match self.shared.ledger_state() {
-            NodeState::Active => Ok(()),
+            NodeState::Active => self.ledger.check_write_gate(),
             state => Err(not_active_error(state)),
         }
     }

@@ -21,7 +21,7 @@ use image_cloud_base::protocol::reported_settings::ReportedSettings;
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeHealthWarning, NodeResources, NodeState};
 use image_cloud_base::time::{self, MonotonicTime};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{SetOnce, watch};
 
 use super::event_log::EventLog;
 use super::reachability::Reachability;
@@ -67,6 +67,10 @@ pub struct SharedNodeState {
     pub(crate) reachability: Reachability,
     /// Whether the state sync is incomplete. The node may accept jobs nevertheless.
     pub(crate) is_syncing: AtomicBool,
+    /// Set once this node knows that the log has reached [`ClusterVersion::OLDEST`]. It accepts no write before that.
+    ///
+    /// [`ClusterVersion::OLDEST`]: image_cloud_base::protocol::cluster_version::ClusterVersion::OLDEST
+    pub(crate) write_gate: SetOnce<()>,
     auth_failure_logged_at: Mutex<Option<MonotonicTime>>,
     /// The breakdown of each candidate's load, for the latest elections that this node won.
     load_parts: Mutex<BTreeMap<ElectedCoordinator, Vec<CandidateLoadParts>>>,
@@ -106,6 +110,7 @@ impl SharedNodeState {
             quorum_round_trip: Mutex::default(),
             reachability: Reachability::default(),
             is_syncing: AtomicBool::new(false),
+            write_gate: SetOnce::new(),
             auth_failure_logged_at: Mutex::default(),
             load_parts: Mutex::default(),
             signs: Mutex::default(),

@@ -53,8 +53,7 @@ pub async fn run(arguments: &UpgradeArguments, target: &ClusterConnectionArgumen
     if let Some(reason) = not_started_message(&upgrade) {
         return Err(CommandError::new(CliExitCode::Failure, reason));
     }
-    // A leader that runs an older release does not support the finish request, so it could not explain what blocks the
-    // upgrade. The client therefore checks that itself.
+    // The leader checks this too, but there is no point in asking for confirmation first.
     if let Some(reason) = upgrade.blocker() {
         return Err(CommandError::new(CliExitCode::Failure, reason));
     }
@@ -85,6 +84,9 @@ pub async fn run(arguments: &UpgradeArguments, target: &ClusterConnectionArgumen
 fn not_started_message(upgrade: &ClusterUpgradeStatus) -> Option<String> {
     if upgrade.newest >= ClusterVersion::NEWEST {
         return None;
+    }
+    if upgrade.level < ClusterVersion::OLDEST {
+        return upgrade.describe();
     }
     let releases = upgrade.releases();
     Some(format!(
