@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use image_cloud_base::id::{ClusterId, RequestId};
 use image_cloud_base::identity::{AuthorizationHeader, SignedRequestFields, UserPrivateKeys};
 use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::extended_frame::ExtendedFrame;
 use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
+use image_cloud_base::protocol::peer_frame::PeerWireFrame;
 use image_cloud_image::{
     BufferPool, ClusterKey, DataKey, ImageError, ImageKeyWrap, ImageSizeLimits, KeyRing, PublicSealHeader,
     SealedImageHeader,
@@ -41,10 +41,10 @@ fn key_ring() -> KeyRing {
 
 /// Fuzzes peer frame decoding. Any frame that decodes must round-trip.
 pub fn frame(data: &[u8]) {
-    if let Ok(frame) = ExtendedFrame::decode(data) {
+    if let Ok(frame) = codec::decode::<PeerWireFrame>(data) {
         // Re-encoding a frame at the size limit may fail, but if it succeeds, the result must decode to the same frame.
         if let Ok(bytes) = codec::encode(&frame) {
-            assert_eq!(ExtendedFrame::decode(&bytes).ok().as_ref(), Some(&frame));
+            assert_eq!(codec::decode::<PeerWireFrame>(&bytes).ok().as_ref(), Some(&frame));
         }
     }
 }

@@ -49,7 +49,7 @@ async fn edits_change_thumbnails_views_and_expiry() {
         [(Some(3), None, None), (Some(5), blurred, blurred), (None, blurred, Some(PreviewKind::Sharp))]
     {
         let mut editor = alice.edit_share_link(&link, None).await.unwrap();
-        editor.set_views(views).unwrap();
+        editor.set_views(views);
         editor.set_preview(preview);
         editor.commit().await.unwrap();
         assert_eq!(disclosed_thumbnails(&visitor).await, Vec::from_iter(shown.map(thumbnail)));

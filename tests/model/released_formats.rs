@@ -1,28 +1,31 @@
 //! Compatibility tests: the wire, log and snapshot formats of a released cluster version never change.
 //!
 //! `levels/7` to `levels/13` hold fixtures written by releases 0.1.0 to 0.7.0: a node's log containing every ledger
-//! command that the release writes, a backup taken at the end of that log, and the serde formats of all types. Never
-//! edit or regenerate these files. Each release with a new cluster version adds a directory.
+//! command that the release writes, a backup taken at the end of that log, and the serde formats of the stored
+//! types. From version 13, they also hold the formats of messages. Never edit or regenerate these files.
+//! Each release with a new cluster version adds a directory.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use image_cloud_base::id::{Incarnation, MemberId, NodeId};
 use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::blobs::{BlobChunk, BlobRequest, BlobResponse};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::election::{CampaignKind, ElectionMessage, ProbeVerdict};
+use image_cloud_base::protocol::election::{CampaignKind, ElectionMessage, Heartbeat, ProbeVerdict};
 use image_cloud_base::protocol::election_cause::ElectionCause;
-use image_cloud_base::protocol::extended_frame::LaterFrame;
+use image_cloud_base::protocol::heartbeat_acks::{HeartbeatAcks, PeerAck};
 use image_cloud_base::protocol::inbox::{InboxAction, InboxItemKind, InboxItemState};
 use image_cloud_base::protocol::ledger::{
     self, CommandCaller, KvOperation, KvOperationResult, KvPrecondition, LedgerCommandOutput, LedgerCommandRejection,
     LedgerCommandResult, LedgerError,
 };
+use image_cloud_base::protocol::load::LoadReport;
 use image_cloud_base::protocol::peer_frame::{
-    HandshakeRejection, PeerHandshakeRequest, PeerHandshakeResponse, PeerTrafficClass, PeerWireFrame,
+    HandshakeRejection, HeartbeatFrame, PeerHandshakeRequest, PeerHandshakeResponse, PeerTrafficClass, PeerWireFrame,
     RaftConnectionKind,
 };
 use image_cloud_base::protocol::rights::ImageRightsAction;
@@ -30,6 +33,7 @@ use image_cloud_base::protocol::share_links::ShareLinkAction;
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::protocol::user::{RegistrationAuthorization, UserAccountCommand};
 use image_cloud_base::protocol::{backup, codec};
+use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::ledger::{
     ImageTombstoneTable, InboxTable, Ledger, OfferBlobTable, ShareLinkTable, UploadTable, UserKeyResetTable,
     WithdrawnBlobTable, WriteHistory,
@@ -56,6 +60,11 @@ const RELEASED_VERSIONS: [(u16, u64, &str); 7] = [
     (12, 66, "02a1741f576dd482ee89a80adf98d4453e48a851aee2111cb6a23011ce8b52b4"),
     (13, 74, "a570afe0bec7df854a14780482df1fe82c8a036cf2b74d69cd32fb038210edd3"),
 ];
+
+/// The released versions at which this binary still talks to peers.
+fn live_versions() -> impl Iterator<Item = u16> {
+    RELEASED_VERSIONS.into_iter().map(|(version, ..)| version).filter(|version| *version >= ClusterVersion::OLDEST.0)
+}
 
 fn fixture(version: u16, name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/levels/{version}/{name}"))
@@ -133,13 +142,40 @@ fn raft_messages_keep_their_released_encoding() {
         ),
     ];
     let actual: String = messages.iter().map(|(name, bytes)| format!("{name}: {bytes}\n")).collect();
-    for (version, ..) in RELEASED_VERSIONS {
+    for version in live_versions() {
         assert_eq!(
             actual,
             fs::read_to_string(fixture(version, "raft-messages.txt")).unwrap(),
             "cluster version {version}"
         );
     }
+}
+
+/// `messages.txt` describes the two enums of these frames, but not the tag that joins them.
+#[test]
+fn heartbeats_keep_their_released_encoding() {
+    let heartbeat = Heartbeat {
+        member: MemberId::from(1),
+        unix_ms: 2,
+        sequence: 3,
+        state: NodeState::Active,
+        load: 0.5.into(),
+        pressure: 0.5.into(),
+        workers: 4,
+        jobs_accepted: 5,
+        disk_waits_ms: 6,
+        last_log: Default::default(),
+        coordinator: None,
+    };
+    let ack = PeerAck::new(MemberId::from(2), Some(MonotonicTime(8)), true);
+    let acks = HeartbeatAcks::new(MonotonicTime(7), vec![ack]);
+    let full = HeartbeatFrame::Heartbeat(heartbeat.clone(), LoadReport::default(), acks.clone());
+    let sparse = HeartbeatFrame::SparseHeartbeat(heartbeat, LoadReport::default(), acks, Duration::from_millis(100));
+
+    let fields = "0101020300000000000000e03f000000000000e03f0405060000000000000000000000\
+                  0000000000000000000000000000000000000000000000000000000007010202010801";
+    assert_eq!(encode_hex(&PeerWireFrame::HeartbeatWithAcks(full)), format!("0b00{fields}"));
+    assert_eq!(encode_hex(&PeerWireFrame::HeartbeatWithAcks(sparse)), format!("0b01{fields}00fc00e1f505"));
 }
 
 fn encode_hex<T: Serialize>(value: &T) -> String {
@@ -181,8 +217,8 @@ fn released_serde_formats_are_unchanged() {
         BlobResponse,
         PeerHandshakeRequest,
         PeerHandshakeResponse,
+        HeartbeatFrame,
         PeerWireFrame,
-        LaterFrame,
     );
     let raft = forms_of!(
         HostAndPort,
@@ -249,13 +285,18 @@ fn released_serde_formats_are_unchanged() {
         WriteHistory,
     );
     let mut mismatches = Vec::new();
-    for (group, formats) in [("messages", messages), ("raft", raft), ("log", log), ("snapshot", snapshot)] {
+    let live: Vec<u16> = live_versions().collect();
+    let stored = RELEASED_VERSIONS.map(|(version, ..)| version).to_vec();
+    let groups =
+        [("messages", messages, &live), ("raft", raft, &live), ("log", log, &stored), ("snapshot", snapshot, &stored)];
+    for (group, formats, versions) in groups {
         let path = |version| fixture(version, &format!("{group}.txt"));
         if let Ok(version) = std::env::var("WRITE_FORMS") {
             let lines: String = formats.iter().map(|(name, format)| format!("{name}: {format}\n")).collect();
             fs::write(path(version.parse().unwrap()), lines).unwrap();
         }
-        let released = RELEASED_VERSIONS.map(|(version, ..)| fs::read_to_string(path(version)).unwrap());
+        let released: Vec<String> =
+            versions.iter().map(|version| fs::read_to_string(path(*version)).unwrap()).collect();
         for line in released.iter().flat_map(|text| text.lines()) {
             let (name, format) = line.split_once(": ").unwrap();
             let old_format = serde_json::from_str(format).unwrap();

@@ -105,12 +105,6 @@ pub fn now_with_sleep() -> ClockReading {
     ClockReading::new(uptime, unix_millis())
 }
 
-/// Parses the value of an HTTP `Date` header into Unix milliseconds.
-pub fn parse_http_date(text: &str) -> Option<u64> {
-    let timestamp = jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(text).ok()?;
-    timestamp.as_millisecond().try_into().ok()
-}
-
 /// Formats a timestamp in the local time zone, e.g. `2026-11-21 18:49:09 CET`.
 pub fn format_local(unix_ms: u64) -> String {
     format_timestamp(unix_ms, "%Y-%m-%d %H:%M:%S %Z", local_zone())

@@ -52,7 +52,7 @@ impl PeerDiskHeadroom {
 
         let with_room_including_leader = followers_with_room + 1;
         let has_majority_with_room = with_room_including_leader >= majority(voters.len());
-        // Nodes of an older release send no reports, so they never count as having room. To keep them from blocking
+        // A follower whose first report has not arrived does not count as having room. To keep it from blocking
         // writes, a rejection also requires a follower that has reported too little space.
         let is_admitted = has_majority_with_room || !is_any_follower_full;
         if is_admitted {

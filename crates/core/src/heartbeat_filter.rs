@@ -97,8 +97,7 @@ impl HeartbeatFilter {
         }
     }
 
-    /// Plans the heartbeat that is due. `followers` are the peers that follow this node's coordinator, and understand
-    /// sparse heartbeats.
+    /// Plans the heartbeat that is due. `followers` are the peers that follow this node's coordinator.
     pub fn plan(&mut self, heartbeat: &Heartbeat, acks: &HeartbeatAcks, followers: BTreeSet<NodeId>) -> HeartbeatPlan {
         let coordinator = heartbeat.coordinator.map(|coordinator| coordinator.node);
         let is_follower = coordinator.is_some_and(|coordinator| coordinator != heartbeat.member.node);

@@ -60,7 +60,7 @@ pub struct ReadinessCheckArguments {
 }
 
 enum NodeReadiness {
-    /// The image counts are `None` with `--skip-images`, or if the node's release does not report them.
+    /// The image counts are `None` with `--skip-images`.
     Ready(Option<BlobStatus>),
     /// The node accepts requests, but may lack images.
     Copying(BlobStatus),
@@ -284,9 +284,9 @@ async fn check_node(cluster: &Cluster, node: NodeId, ready_cache: &ReadyCache, s
     if let Some(status) = ready_cache.get(&node) {
         return NodeReadiness::Ready(status.clone());
     }
-    match cluster.blob_status(node).await {
-        Ok(Some(status)) if !status.is_complete() => NodeReadiness::Copying(status),
-        Ok(status) => NodeReadiness::Ready(status),
+    match cluster.blob_status_of(node).await {
+        Ok(status) if !status.is_complete() => NodeReadiness::Copying(status),
+        Ok(status) => NodeReadiness::Ready(Some(status)),
         Err(error) => NodeReadiness::Unavailable(error),
     }
 }

@@ -74,7 +74,7 @@ fn pending_upgrade_is_reported_as_json() {
     // Every fake node lists node 3 as its peer, so only with this ID are all members reachable.
     let node = FakeNode::start(3);
     node.configure(|script| script.coordinator = Some((4, 3)));
-    node.configure(|script| script.newest_version = ClusterVersion::NEWEST);
+    node.configure(|script| script.newest_version = ClusterVersion(ClusterVersion::NEWEST.0 + 1));
     let progress = run_against(&[&node], "upgrade -o json").expect_success();
     assert_eq!(parse_json(&progress)["is_finished"], false);
 }

@@ -58,13 +58,13 @@ pub enum FakeUploadBehavior {
 pub struct FakeNodeScript {
     pub state: NodeState,
     pub load: f64,
-    /// Without it, the node rejects added load, like an older release.
+    /// Without it, the node rejects added load.
     pub added_load: Option<AddedLoad>,
     /// The link faults in the status. Commands do not change them.
     pub faults: Vec<NetworkLinkFault>,
     pub coordinator: Option<(u64, u16)>,
     pub placement: Option<u16>,
-    /// Without it, the node reports neither its speed nor its uploads, like an older release.
+    /// Without it, the node reports neither its speed nor its uploads, as behind a proxy that strips headers.
     pub report: Option<NodeReport>,
     pub announce_behavior: FakeAnnounceBehavior,
     /// Responses to upcoming uploads. Defaults to `Ok` once the queue is empty.

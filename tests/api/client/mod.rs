@@ -370,14 +370,6 @@ async fn status_lists_every_node_and_commands_reach_their_target() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn adding_load_to_an_older_node_suggests_an_upgrade() {
-    let nodes: [FakeNode; 1] = start_nodes();
-    let target = SimulatedFailureTarget::Node(NodeId(1));
-    let error = connect(&nodes).add_load(target, 5.0.into(), Duration::from_secs(1)).await.unwrap_err();
-    assert!(error.to_string().contains("node 1 does not support added load; hint: upgrade"), "{error}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn empty_or_invalid_node_list_is_rejected() {
     assert!(matches!(Cluster::new(ClientSettings::new(Vec::new(), SEED)), Err(ClientError::NoNodes)));
     let invalid = vec![NodeAddress { node: None, url: "ftp://x".into() }];

@@ -168,7 +168,6 @@ fn link_routes(node: &TestNode) -> Vec<Route> {
     vec![
         route("Link port: `/readyz`", LinkVisitor, "GET /readyz"),
         route("Link port: page", LinkVisitor, "GET /"),
-        route("Link port: page", LinkVisitor, "GET /script.js").status(307),
         route("Link port: images", LinkVisitor, "GET /look").status(404),
         route("Link port: images", LinkVisitor, "GET /kept/{hash}").status(404),
         route("Link port: images", LinkVisitor, "POST /view").json(view).status(404),

@@ -66,7 +66,7 @@ fn checklist_names_every_declared_input() {
         ],
     );
     assert_listed(
-        &members(EVENTS, "struct HeartbeatDetails"),
+        &members("base/src/protocol/peer_frame.rs", "struct HeartbeatDetails"),
         &[
             // measurements::idle_nodes
             "acks sparse_interval",
@@ -78,7 +78,7 @@ fn checklist_names_every_declared_input() {
         &members("node/src/actor/outgoing_heartbeat.rs", "struct HeartbeatInputs"),
         &[
             // measurements::idle_nodes
-            "member version view last_log acks agreeing_peers",
+            "member view last_log acks agreeing_peers",
             // measurements::jobs
             "workers sample",
             // measurements::skewed_clock

@@ -14,12 +14,16 @@ use image_cloud_base::id::{LogPosition, MemberId, NodeId, NodeLoad, Term};
 use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::election::{CampaignKind, ElectionMessage, Heartbeat};
+use image_cloud_base::protocol::heartbeat_acks::HeartbeatAcks;
+use image_cloud_base::protocol::load::LoadReport;
 use image_cloud_base::protocol::membership::MemberAddresses;
+use image_cloud_base::protocol::peer_frame::HeartbeatDetails;
 use image_cloud_base::protocol::peer_frame::RaftConnectionKind;
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::time::unix_millis;
 use image_cloud_core::election::RaftView;
+use image_cloud_core::heartbeat_filter::HeartbeatFilter;
 use image_cloud_core::membership::Membership;
 use image_cloud_node::daemon::raft_log_source::WeakRaftHandle;
 use image_cloud_node::data_dir::DataDir;
@@ -97,7 +101,7 @@ struct TestPeerMessageHandler {
 }
 
 impl PeerMessageHandler for TestPeerMessageHandler {
-    fn heartbeat(&self, heartbeat: Heartbeat) {
+    fn heartbeat(&self, heartbeat: Heartbeat, _: HeartbeatDetails) {
         self.received.lock().unwrap().heartbeats.push(heartbeat);
     }
 
@@ -191,6 +195,15 @@ impl Drop for RunningRaftNode {
             runtime.shutdown_timeout(Duration::from_secs(5));
         }
     }
+}
+
+/// Sends a heartbeat to all peers.
+pub fn send_heartbeat(peers: &PeerPool, member: MemberId, sequence: u64) {
+    let heartbeat = heartbeat(member, sequence);
+    let acks = HeartbeatAcks::default();
+    let mut filter = HeartbeatFilter::new(Duration::from_millis(20), Duration::from_millis(300));
+    let plan = filter.plan(&heartbeat, &acks, Default::default());
+    peers.heartbeat(heartbeat, LoadReport::default(), acks, &plan);
 }
 
 pub fn heartbeat(member: MemberId, sequence: u64) -> Heartbeat {

@@ -20,7 +20,7 @@ use image_cloud_core::failure_detector::PortProbeOutcome;
 use image_cloud_node::raft::{ElectionCampaignError, LeadershipTransferError, ProposeError, RaftNode};
 use image_cloud_node::transport::{RpcError, probe};
 
-use self::harness::{LEADER_LEASE, MAX_PENDING_WRITES, RaftTestCluster, WAIT_TIMEOUT, eventually, heartbeat, wait_for};
+use self::harness::{LEADER_LEASE, MAX_PENDING_WRITES, RaftTestCluster, WAIT_TIMEOUT, eventually, wait_for};
 
 /// Campaigns like the election core, retrying after each rejection until the node is leader. Once the term has
 /// advanced, the election is given time to finish, because a retry would cost another term.
@@ -537,7 +537,7 @@ fn transport_delivers_messages_and_reports_disconnects() {
     let mut sequence = 0;
     eventually("a heartbeat arrives", || {
         sequence += 1;
-        cluster.node(1).peer_pool.heartbeat(heartbeat(member_1, sequence));
+        harness::send_heartbeat(&cluster.node(1).peer_pool, member_1, sequence);
         cluster
             .node(2)
             .received
@@ -560,7 +560,7 @@ fn transport_delivers_messages_and_reports_disconnects() {
 
     // Node 2 connects to node 1, which detects the disconnect as soon as node 2 is killed.
     eventually("a heartbeat arrives", || {
-        cluster.node(2).peer_pool.heartbeat(heartbeat(member_2, 1));
+        harness::send_heartbeat(&cluster.node(2).peer_pool, member_2, 1);
         (!cluster.node(1).received.lock().unwrap().heartbeats.is_empty()).then_some(())
     });
     assert!(cluster.node(1).received.lock().unwrap().closed.is_empty());
@@ -574,7 +574,7 @@ fn transport_delivers_messages_and_reports_disconnects() {
     let restarted_at = Instant::now();
     eventually("a heartbeat arrives", || {
         sequence += 1;
-        cluster.node(1).peer_pool.heartbeat(heartbeat(member_1, sequence));
+        harness::send_heartbeat(&cluster.node(1).peer_pool, member_1, sequence);
         (!cluster.node(2).received.lock().unwrap().heartbeats.is_empty()).then_some(())
     });
     println!("heartbeat received after {:?}", restarted_at.elapsed());
@@ -597,7 +597,7 @@ fn failed_node_is_unresponsive_but_keeps_connections_open() {
     };
     sync(&cluster, 1, 2, 5_000).unwrap();
     eventually("a heartbeat arrives", || {
-        cluster.node(2).peer_pool.heartbeat(heartbeat(member_2, 1));
+        harness::send_heartbeat(&cluster.node(2).peer_pool, member_2, 1);
         has_received(&cluster, 1).then_some(())
     });
 
@@ -612,7 +612,7 @@ fn failed_node_is_unresponsive_but_keeps_connections_open() {
         "a request from the failed node should time out"
     );
     assert!(start.elapsed() >= Duration::from_millis(200));
-    cluster.node(2).peer_pool.heartbeat(heartbeat(member_2, 2));
+    harness::send_heartbeat(&cluster.node(2).peer_pool, member_2, 2);
 
     // The node accepts new connections but never responds on them.
     let outcome = cluster.node(1).block_on(probe(&cluster.address(2).into(), Duration::from_secs(1)));
@@ -631,7 +631,7 @@ fn failed_node_is_unresponsive_but_keeps_connections_open() {
     eventually("node 2 responds", || sync(&cluster, 1, 2, 5_000).ok());
     eventually("node 2 receives a response", || sync(&cluster, 2, 1, 5_000).ok());
     eventually("heartbeats resume", || {
-        cluster.node(2).peer_pool.heartbeat(heartbeat(member_2, 3));
+        harness::send_heartbeat(&cluster.node(2).peer_pool, member_2, 3);
         has_received(&cluster, 3).then_some(())
     });
     assert!(!has_received(&cluster, 2), "heartbeats from during the failure should be dropped");

@@ -18,7 +18,7 @@ const SIZES: [f64; 8] = [25.0, 60.0, 90.0, 150.0, 240.0, 400.0, 600.0, 1000.0];
 #[derive(Clone, Copy, PartialEq)]
 enum Policy {
     Ours,
-    /// A client that sends no hints, such as a new process or an older release.
+    /// A client that sends no hints, such as a new process or curl.
     CoordinatorOnly,
     /// The same, with nodes that report only their load.
     LoadOnly,

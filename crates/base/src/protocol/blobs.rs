@@ -116,8 +116,6 @@ pub enum BlobRequest {
     Keys { current: KeyId },
     /// Several `Piece` requests in one, each given as a blob and a byte offset. A request names at most
     /// [`MAX_BATCH_BLOBS`] blobs, and their chunks total at most [`CHUNK_BYTES`].
-    ///
-    /// Requires [`ClusterVersion::BLOB_BATCHES`](super::cluster_version::ClusterVersion::BLOB_BATCHES).
     Pieces(Vec<(BlobRef, u64)>),
 }
 

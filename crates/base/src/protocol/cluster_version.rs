@@ -44,50 +44,23 @@ impl ClusterVersion {
     /// The newest version that this binary supports.
     pub const NEWEST: ClusterVersion = ClusterVersion(13);
 
-    /// The first version in which the cluster stores images, as *blobs*.
-    pub const BLOB_STORAGE: ClusterVersion = ClusterVersion(8);
-    /// The first version in which all nodes accept invitations bound to a user name.
-    pub const NAMED_INVITATIONS: ClusterVersion = ClusterVersion(8);
-    /// The first version in which share links hold 1,000 images, and can lose images or change their expiry.
-    pub const EDITABLE_LINKS: ClusterVersion = ClusterVersion(9);
-    /// The first version that stores an invitation atomically with a receipt for its request, so that a retry of the
-    /// request does not create a second invitation.
-    pub const INVITATION_RECEIPTS: ClusterVersion = ClusterVersion(9);
+    // Stored logs and snapshots begin below `OLDEST`, so replaying them needs the rules of the older versions.
+
     /// The first version whose snapshots record the blobs whose last offer or share link was withdrawn.
     pub const WITHDRAWALS: ClusterVersion = ClusterVersion(9);
-    /// The first version in which all nodes look up blobs in a per-cluster subdirectory.
-    pub const BLOB_SUBDIRECTORIES: ClusterVersion = ClusterVersion(9);
-    /// The first version in which uploads are reserved in the ledger.
-    pub const UPLOAD_RESERVATIONS: ClusterVersion = ClusterVersion(9);
     /// The first version in which removed image records leave tombstones. These keep spent views from being restored,
     /// so the cluster's time may move back after a clock is corrected.
     pub const IMAGE_TOMBSTONES: ClusterVersion = ClusterVersion(9);
     /// The first version in which a key reset revokes the user's keys immediately.
     pub const KEY_REVOCATION: ClusterVersion = ClusterVersion(9);
-    /// The first version in which one request can fetch several blobs.
-    pub const BLOB_BATCHES: ClusterVersion = ClusterVersion(9);
-    /// The first version in which nodes can store blobs in a bucket.
-    pub const BUCKETS: ClusterVersion = ClusterVersion(9);
-    /// The first version whose heartbeats include a [`LoadReport`](super::load::LoadReport).
-    pub const LOAD_REPORTS: ClusterVersion = ClusterVersion(9);
     /// The first version in which a late duplicate of any command changes nothing.
     pub const COMMAND_DEDUPLICATION: ClusterVersion = ClusterVersion(10);
     /// The first version that limits a recipient's remaining views, rather than the total ever granted.
     pub const REMAINING_VIEWS_LIMIT: ClusterVersion = ClusterVersion(10);
     /// The first version in which an image keeps an earlier expiry of its own when its share link is extended.
     pub const OWN_IMAGE_EXPIRY: ClusterVersion = ClusterVersion(10);
-    /// The first version in which a follower reports a member's new address to the leader.
-    pub const ADDRESS_REPORTS: ClusterVersion = ClusterVersion(10);
-    /// The first version whose heartbeats acknowledge those of the peers.
-    pub const HEARTBEAT_ACKS: ClusterVersion = ClusterVersion(11);
-    /// The first version in which two followers exchange fewer heartbeats.
-    pub const SPARSE_HEARTBEATS: ClusterVersion = ClusterVersion(12);
-    /// The first version in which nodes exchange their whole key rings, and merge them.
-    pub const MERGED_KEY_RINGS: ClusterVersion = ClusterVersion(12);
     /// The first version in which the ledger remembers its latest key-value writes, however old they are.
     pub const WRITE_HISTORY: ClusterVersion = ClusterVersion(13);
-    /// The first version in which a forwarded membership change names the membership that it applies to.
-    pub const MEMBERSHIP_PRECONDITIONS: ClusterVersion = ClusterVersion(13);
 }
 
 impl Default for ClusterVersion {

@@ -11,7 +11,6 @@ pub mod election_cause;
 mod election_display;
 pub mod election_reasons;
 pub mod event;
-pub mod extended_frame;
 pub mod forward_compat;
 pub mod heartbeat_acks;
 pub mod inbox;

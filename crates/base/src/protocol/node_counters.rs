@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// Response header of the status: [`NodeCounters`] as JSON. Nodes before 0.5.0 do not send it.
+/// Response header of the status: [`NodeCounters`] as JSON. Nodes in standby do not send it.
 pub const NODE_COUNTERS: &str = "x-node-counters";
 
 /// The types of election messages, by step of the election.

@@ -3,8 +3,7 @@
 //! Each side first sends the six-byte [`preamble`], followed by frames. A frame is a big-endian `u32` length (at most
 //! [`MAX_MESSAGE_BYTES`](crate::protocol::codec::MAX_MESSAGE_BYTES)) and a payload encoded with
 //! [`codec`](crate::protocol::codec). The dialer's first frame is a [`PeerHandshakeRequest`], the listener's first
-//! frame is a [`PeerHandshakeResponse`], and all later frames are
-//! [`ExtendedFrame`](crate::protocol::extended_frame::ExtendedFrame)s.
+//! frame is a [`PeerHandshakeResponse`], and all later frames are [`PeerWireFrame`]s.
 //!
 //! The *dialer* is the node that opens the connection, and the *listener* accepts it. An *incarnation* is the random ID
 //! of a node's data directory. A *blob* (`Kept` in the variant names) is a file that the cluster stores for a user.
@@ -19,6 +18,7 @@ use crate::id::{Incarnation, LogPosition, MemberId, NodeId, Term};
 use crate::protocol::blobs::{BlobRequest, BlobResponse};
 use crate::protocol::cluster_version::ClusterVersion;
 use crate::protocol::election::{ElectionMessage, Heartbeat};
+use crate::protocol::heartbeat_acks::HeartbeatAcks;
 use crate::protocol::load::LoadReport;
 use crate::protocol::membership::HandshakeNodeStatus;
 use crate::protocol::state_sync::{StateSync, StateSyncResponse};
@@ -287,11 +287,12 @@ pub enum HandshakeRejection {
     },
 }
 
-/// The frames that can follow the handshake up to cluster version 10. `ExtendedFrame` adds those of later versions.
+/// The frames that can follow the handshake. Append a new one at the end, and send it only at a cluster version that
+/// has it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "NodeFrame")]
 pub enum PeerWireFrame {
-    /// Sent on [`PeerTrafficClass::Heartbeat`] connections.
+    /// Only received: a node of release 0.7 or 0.8 sends this until it has applied its cluster's version entry.
     Heartbeat(Heartbeat),
     /// Sent on [`PeerTrafficClass::Control`] connections. Has no response frame: replies are separate election
     /// messages.
@@ -348,8 +349,41 @@ pub enum PeerWireFrame {
         id: u64,
         response: BlobResponse,
     },
-    /// Replaces [`PeerWireFrame::Heartbeat`] from [`ClusterVersion::LOAD_REPORTS`].
+    /// Only received, like [`PeerWireFrame::Heartbeat`].
     HeartbeatWithLoad(Heartbeat, LoadReport),
+    /// Sent on [`PeerTrafficClass::Heartbeat`] connections.
+    HeartbeatWithAcks(HeartbeatFrame),
+}
+
+/// A heartbeat with its sender's load, and with acknowledgments of the peers' heartbeats.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename = "LaterFrame")]
+pub enum HeartbeatFrame {
+    Heartbeat(Heartbeat, LoadReport, HeartbeatAcks),
+    /// A heartbeat between two followers, with the time within which the next one follows.
+    SparseHeartbeat(Heartbeat, LoadReport, HeartbeatAcks, Duration),
+}
+
+impl HeartbeatFrame {
+    pub fn into_parts(self) -> (Heartbeat, HeartbeatDetails) {
+        let (heartbeat, report, acks, sparse_interval) = match self {
+            HeartbeatFrame::Heartbeat(heartbeat, report, acks) => (heartbeat, report, acks, None),
+            HeartbeatFrame::SparseHeartbeat(heartbeat, report, acks, interval) => {
+                (heartbeat, report, acks, Some(interval))
+            }
+        };
+        (heartbeat, HeartbeatDetails { report: Some(report), acks: Some(acks), sparse_interval })
+    }
+}
+
+/// What a heartbeat frame holds besides the heartbeat. A node of release 0.7 or 0.8 omits `report` or `acks` until it
+/// has applied its cluster's version entry.
+#[derive(Clone, Debug, Default)]
+pub struct HeartbeatDetails {
+    pub report: Option<LoadReport>,
+    pub acks: Option<HeartbeatAcks>,
+    /// The time until the next heartbeat, if the peer sends them at a reduced rate.
+    pub sparse_interval: Option<Duration>,
 }
 
 /// A payload that this module forwards without decoding.

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Response header of the status: [`ReportedSettings`] as JSON. Older nodes and nodes in standby do not send it.
+/// Response header of the status: [`ReportedSettings`] as JSON. Nodes in standby do not send it.
 pub const NODE_SETTINGS: &str = "x-node-settings";
 
 pub const DEBUG_BUILD: &str = "debug";

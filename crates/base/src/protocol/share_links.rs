@@ -196,7 +196,7 @@ pub struct ShareLinkListResponse {
     #[serde(default)]
     #[schema(value_type = BTreeMap<String, FileHash>)]
     pub lists: BTreeMap<u64, FileHash>,
-    /// Whether the cluster version supports `PUT /api/v1/links`.
+    /// Whether the node supports `PUT /api/v1/links`. Always true.
     #[serde(default)]
     pub is_editable: bool,
 }

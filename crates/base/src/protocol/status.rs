@@ -148,7 +148,7 @@ pub struct NodeStatus {
     pub cause: Option<ElectionCause>,
     /// Load, in jobs per worker.
     pub load: NodeLoad,
-    /// The parts of the load. Releases before 0.3.0 omit them.
+    /// The parts of the load.
     #[serde(default)]
     pub load_parts: Option<LoadParts>,
     /// The temporary load added by an administrator, if any.

@@ -1,7 +1,7 @@
 //! How a client learns how much of its uploads has arrived.
 //!
 //! The client labels each upload with a random ID. It lists these IDs in its *probes*, the requests that check if a
-//! node is alive, and the node responds with a report. IDs and reports travel in headers, which older releases ignore.
+//! node is alive, and the node responds with a report. IDs and reports travel in headers.
 
 use serde::{Deserialize, Serialize};
 

@@ -55,7 +55,7 @@ impl Cluster {
 }
 
 impl BackupDownload {
-    /// Returns the number of blobs that the backup references, or `None` if the node's release does not report it.
+    /// Returns the number of blobs that the backup references, or `None` if the response lacks that header.
     pub fn blob_count(&self) -> Option<u64> {
         self.response.headers().get(BLOB_COUNT)?.to_str().ok()?.parse().ok()
     }
@@ -63,8 +63,8 @@ impl BackupDownload {
     /// Reads the blob list from the start of the response, and buffers any bytes that follow it.
     async fn read_blob_list(&mut self) -> Result<Vec<BlobRef>, ClientError> {
         let Some(count) = self.blob_count() else {
-            let detail = "this node's release cannot back up images; hint: upgrade the nodes, or omit --with-images and \
-                          copy a node's `kept` directory";
+            let detail =
+                format!("the response lacks the header {BLOB_COUNT}; hint: connect to the node without a proxy");
             let problem = ProblemDetails::new(ProblemCode::Conflict, detail);
             return Err(exchange_error(&self.response, NodeRequestError::Refused(Box::new(problem))));
         };

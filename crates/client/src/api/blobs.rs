@@ -101,11 +101,16 @@ impl Cluster {
         self.call_blob_store(RetryRules::new(&self.shared.settings, choose_recovery), CallKind::Request, get).await
     }
 
-    /// Returns how many of the referenced blobs a node stores, or `None` if its release does not report that.
+    /// Returns how many of the referenced blobs a node stores. The result is never `None`.
     ///
     /// # Errors
     /// Fails if the node is unknown, does not respond or rejects the request.
     pub async fn blob_status(&self, node: NodeId) -> Result<Option<BlobStatus>, ClientError> {
+        self.blob_status_of(node).await.map(Some)
+    }
+
+    #[doc(hidden)]
+    pub async fn blob_status_of(&self, node: NodeId) -> Result<BlobStatus, ClientError> {
         self.call_node(node, |url| async move { self.query_blob_status(&url).await }).await
     }
 
@@ -114,7 +119,8 @@ impl Cluster {
     /// # Errors
     /// Fails if the node does not respond or rejects the request.
     pub async fn blob_status_at(&self, url: &str) -> Result<Option<BlobStatus>, ClientError> {
-        self.query_blob_status(url).await.map_err(|source| ClientError::Exchange { address: url.to_owned(), source })
+        let status = self.query_blob_status(url).await;
+        status.map(Some).map_err(|source| ClientError::Exchange { address: url.to_owned(), source })
     }
 
     /// Returns the bucket in which the node at `url` stores images, or `None` if it uses a directory or does not say.
@@ -124,13 +130,9 @@ impl Cluster {
         status.bucket
     }
 
-    async fn query_blob_status(&self, url: &str) -> Result<Option<BlobStatus>, NodeRequestError> {
+    pub(crate) async fn query_blob_status(&self, url: &str) -> Result<BlobStatus, NodeRequestError> {
         let request = self.unsigned_request(Method::GET, &format!("{url}{}", route::STATUS));
-        match self.query(url, http::send_for_json(request)).await {
-            Ok(status) => Ok(Some(status)),
-            Err(error) if error.problem_code() == Some(ProblemCode::NotFound) => Ok(None),
-            Err(error) => Err(error),
-        }
+        self.query(url, http::send_for_json(request)).await
     }
 
     /// Returns the signer's offers and share links whose blobs are lost.

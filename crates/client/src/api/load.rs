@@ -7,17 +7,16 @@ use image_cloud_base::id::{NodeId, NodeLoad};
 use image_cloud_base::protocol::election::ElectionDetails;
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::load::AddLoadRequest;
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 
 use super::cluster_client::Cluster;
-use super::error::{ClientError, NodeRequestError};
+use super::error::ClientError;
 use super::node_calls::SimulatedFailureTarget;
 
 impl Cluster {
     /// Adds `load` to a node for `duration`, replacing any load that was added before. Returns the node's ID.
     ///
     /// # Errors
-    /// Fails if the target cannot be resolved, does not respond, runs an older release or rejects the values.
+    /// Fails if the target cannot be resolved, does not respond or rejects the values.
     pub async fn add_load(
         &self,
         target: SimulatedFailureTarget,
@@ -26,16 +25,8 @@ impl Cluster {
     ) -> Result<NodeId, ClientError> {
         let node = self.resolve_target(target).await?;
         let request = AddLoadRequest { load, duration_ms: u64::try_from(duration.as_millis()).unwrap_or(u64::MAX) };
-        match self.post_command(node, route::LOAD, &request).await {
-            Err(ClientError::Exchange { address, source }) if source.problem_code() == Some(ProblemCode::NotFound) => {
-                // Older releases do not have this route.
-                let detail = format!("node {node} does not support added load; hint: upgrade it to 0.3.0 or later");
-                let source = NodeRequestError::Refused(Box::new(ProblemDetails::new(ProblemCode::NotFound, detail)));
-                Err(ClientError::Exchange { address, source })
-            }
-            Err(error) => Err(error),
-            Ok(()) => Ok(node),
-        }
+        self.post_command(node, route::LOAD, &request).await?;
+        Ok(node)
     }
 
     /// Clears the load that was added to a node, and returns the node's ID.

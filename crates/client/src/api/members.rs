@@ -114,7 +114,7 @@ impl Cluster {
         }
     }
 
-    /// Sends a change with `expected_commit` as its precondition. Nodes before 0.7.0 ignore the precondition.
+    /// Sends a change with `expected_commit` as its precondition.
     async fn send_change(
         &self,
         body: &[u8],

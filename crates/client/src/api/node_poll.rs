@@ -1,29 +1,22 @@
 //! The two queries that observe one node: its status with its clock, and its new events.
 
-use std::ops::RangeInclusive;
-
 use image_cloud_base::protocol::event::NodeEvent;
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::node_counters::{NODE_COUNTERS, NodeCounters};
 use image_cloud_base::protocol::reported_settings::{NODE_SETTINGS, ReportedSettings};
 use image_cloud_base::protocol::status::NodeStatus;
-use image_cloud_base::time::parse_http_date;
 use reqwest::Method;
 use reqwest::header::HeaderMap;
 use serde::de::DeserializeOwned;
 
 use super::{Cluster, NodeRequestError, http};
 
-/// A node rounds its `Date` header down to seconds, and refreshes it twice per second. The header can therefore lag
-/// behind the clock by one second plus half a second.
-const MAX_DATE_AGE_MS: u64 = 1500;
-
 /// A node's status, and the time on its clock.
 #[derive(Clone, Debug)]
 pub struct ClockedStatus {
     pub status: NodeStatus,
-    /// Bounds on the node's wall-clock time when it responded, in Unix milliseconds.
-    pub clock: Option<RangeInclusive<u64>>,
+    /// The node's wall-clock time when it responded, in Unix milliseconds.
+    pub clock: Option<u64>,
     pub counters: Option<NodeCounters>,
     pub settings: Option<ReportedSettings>,
 }
@@ -34,7 +27,7 @@ pub struct ClockedStatus {
 /// Fails if the connection fails or the node rejects the request.
 pub async fn fetch_status(cluster: &Cluster, address: &str) -> Result<ClockedStatus, NodeRequestError> {
     let response = http::send(cluster.unsigned_request(Method::GET, &format!("{address}{}", route::STATUS))).await?;
-    let clock = read_clock(response.headers());
+    let clock = read_json_header(response.headers(), route::UNIX_MS);
     let counters = read_json_header(response.headers(), NODE_COUNTERS);
     let settings = read_json_header(response.headers(), NODE_SETTINGS);
     Ok(ClockedStatus { status: http::read_json(response).await?, clock, counters, settings })
@@ -42,18 +35,6 @@ pub async fn fetch_status(cluster: &Cluster, address: &str) -> Result<ClockedSta
 
 fn read_json_header<T: DeserializeOwned>(headers: &HeaderMap, name: &str) -> Option<T> {
     serde_json::from_slice(headers.get(name)?.as_bytes()).ok()
-}
-
-fn read_clock(headers: &HeaderMap) -> Option<RangeInclusive<u64>> {
-    let header = |name: &str| headers.get(name)?.to_str().ok();
-    if let Some(text) = header(route::UNIX_MS)
-        && let Ok(unix_ms) = text.parse()
-    {
-        return Some(unix_ms..=unix_ms);
-    }
-    // Nodes before 0.4.0 send only the standard header.
-    let earliest = parse_http_date(header("date")?)?;
-    Some(earliest..=earliest + MAX_DATE_AGE_MS)
 }
 
 /// Fetches the events after `last` from the node at `address`. If the node has restarted, its sequence numbers begin at
@@ -124,15 +105,5 @@ mod tests {
             "restarted, with more events than before"
         );
         assert_eq!(events_after(&last, Vec::new()), None, "restarted, with fewer events than before");
-    }
-
-    #[test]
-    fn clock_comes_from_the_exact_header_or_else_from_the_date() {
-        let mut headers = HeaderMap::new();
-        assert_eq!(read_clock(&headers), None);
-        headers.insert("date", "Sun, 06 Nov 1994 08:49:37 GMT".parse().unwrap());
-        assert_eq!(read_clock(&headers), Some(784_111_777_000..=784_111_778_500));
-        headers.insert(route::UNIX_MS, 784_111_777_123_u64.into());
-        assert_eq!(read_clock(&headers), Some(784_111_777_123..=784_111_777_123));
     }
 }

@@ -36,7 +36,7 @@ impl Cluster {
         self.send_signed(signer, new_request_id(), Method::GET, route::SHARE_LINKS, Vec::new()).await
     }
 
-    /// Creates or edits a share link. Requires [`ShareLinkListResponse::is_editable`].
+    /// Creates or edits a share link.
     pub(crate) async fn put_share_link(
         &self,
         signer: &UserRequestSigner,

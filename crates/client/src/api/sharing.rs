@@ -129,8 +129,6 @@ impl Cluster {
             request.header(REQUEST_ID, id.to_string()).header("content-type", "application/json").body(body.clone())
         };
         let kind = CallKind::Write { advice: "create another invitation" };
-        // Nodes before 0.3.0 do not deduplicate invitations, so each attempt that arrives creates another one. A second
-        // node is therefore tried only if the first one is silent, and not if it is merely slow.
         self.call_leader_with(kind, Hedging::OnSilence, build_request, http::read_json).await
     }
 

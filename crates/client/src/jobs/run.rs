@@ -23,8 +23,7 @@ impl Cluster {
         self.run_timed(job).await.map(|(output, _)| output)
     }
 
-    /// Like [`Cluster::run`], but also returns the breakdown of the job's time. It is `None` for a cached response and
-    /// for nodes before 0.4.0.
+    /// Like [`Cluster::run`], but also returns the breakdown of the job's time. It is `None` for a cached response.
     ///
     /// # Errors
     /// Fails like [`Cluster::run`].

@@ -77,7 +77,8 @@ pub async fn wait_for_other_copies(
     let mut coordinator_seen_at = now();
     loop {
         let overview = ClusterOverview::from_reports(&cluster.status().await);
-        let queries = active_members(&overview).into_iter().map(async |node| (node, cluster.blob_status(node).await));
+        let queries =
+            active_members(&overview).into_iter().map(async |node| (node, cluster.blob_status_of(node).await));
         let responses = join_all(queries).await;
         let mut leaving_status = None;
         let mut others = Vec::new();
@@ -86,7 +87,7 @@ pub async fn wait_for_other_copies(
             if node != leaving {
                 others.push((node, status));
             } else if leaving_status.is_none() {
-                leaving_status = status;
+                leaving_status = Some(status);
             }
         }
 
@@ -120,24 +121,14 @@ fn active_members(overview: &ClusterOverview) -> Vec<NodeId> {
 }
 
 /// Returns the member with the best progress: current statuses rank first, then those with the fewest missing blobs.
-fn closest_to_complete(members: &[(NodeId, Option<BlobStatus>)]) -> Option<(NodeId, &BlobStatus)> {
-    let known = members.iter().filter_map(|(node, status)| status.as_ref().map(|status| (*node, status)));
+fn closest_to_complete(members: &[(NodeId, BlobStatus)]) -> Option<(NodeId, &BlobStatus)> {
+    let known = members.iter().map(|(node, status)| (*node, status));
     known.min_by_key(|(_, status)| (!status.is_current, status.missing))
 }
 
-/// Decides whether a member can leave, given its status and those of the other reachable members. A status is
-/// `None` if the node does not report it.
-fn is_safe_to_leave(
-    leaving: Option<&BlobStatus>,
-    others: &[(NodeId, Option<BlobStatus>)],
-    has_coordinator: bool,
-) -> bool {
-    let reported: Vec<&BlobStatus> = others.iter().filter_map(|(_, status)| status.as_ref()).collect();
-    let others_run_older_release = !others.is_empty() && reported.is_empty();
-    if others_run_older_release {
-        // Their copies cannot be checked.
-        return true;
-    }
+/// Decides whether a member can leave, given its status and those of the other reachable members.
+fn is_safe_to_leave(leaving: Option<&BlobStatus>, others: &[(NodeId, BlobStatus)], has_coordinator: bool) -> bool {
+    let reported: Vec<&BlobStatus> = others.iter().map(|(_, status)| status).collect();
     let knows_no_images = |status: &&BlobStatus| status.referenced == 0;
     if !has_coordinator && reported.iter().all(knows_no_images) {
         // No status becomes current without a quorum. As there are no images to lose, proceed and let the cluster
@@ -164,8 +155,7 @@ fn lacks_recovered_blobs(other: &BlobStatus, leaving: Option<&BlobStatus>) -> bo
     have_lost_equally_many && other_checksum != leaving_checksum
 }
 
-/// Waits until `node`, whose URL is `url`, stores every image, like [`wait_for_other_copies`]. Returns its status, or
-/// `None` if its release does not report one.
+/// Waits until `node`, whose URL is `url`, stores every image, like [`wait_for_other_copies`]. Returns its status.
 ///
 /// # Errors
 /// Returns [`BlobWaitError::Stalled`] if the node still lacks images, or the error of the last request.
@@ -175,15 +165,14 @@ pub async fn wait_for_own_copies(
     url: &str,
     stall_timeout: Duration,
     mut on_progress: impl FnMut(&str),
-) -> Result<Option<BlobStatus>, BlobWaitError> {
+) -> Result<BlobStatus, BlobWaitError> {
     let mut timer = StallTimer::new(now(), stall_timeout);
     let mut responded_at = now();
     loop {
-        match cluster.blob_status_at(url).await {
-            Ok(None) => return Ok(None),
-            Ok(Some(status)) => {
+        match cluster.query_blob_status(url).await {
+            Ok(status) => {
                 if status.is_complete() {
-                    return Ok(Some(status));
+                    return Ok(status);
                 }
                 responded_at = now();
                 let description = format!("node {node} is {}", describe_blob_progress(&status));
@@ -193,9 +182,9 @@ pub async fn wait_for_own_copies(
                 }
                 on_progress(&description);
             }
-            Err(error) => {
+            Err(source) => {
                 if now().since(responded_at) >= OUTAGE_TIMEOUT {
-                    return Err(error.into());
+                    return Err(ClientError::Exchange { address: url.to_owned(), source }.into());
                 }
             }
         }
@@ -229,26 +218,24 @@ impl StallTimer {
 mod tests {
     use super::*;
 
-    fn status(is_current: bool, stored: u64, missing: u64, lost: u64) -> Option<BlobStatus> {
+    fn status(is_current: bool, stored: u64, missing: u64, lost: u64) -> BlobStatus {
         let mut status = BlobStatus::default();
         (status.is_current, status.stored, status.missing, status.lost) = (is_current, stored, missing, lost);
         status.referenced = stored + missing + lost;
-        Some(status)
+        status
     }
 
     #[test]
     fn member_leaves_only_if_another_one_has_every_image() {
-        let is_safe = |statuses: &[Option<BlobStatus>], has_coordinator| {
+        let is_safe = |statuses: &[BlobStatus], has_coordinator| {
             let others: Vec<_> = statuses.iter().map(|status| (NodeId(1), status.clone())).collect();
             is_safe_to_leave(None, &others, has_coordinator)
         };
         assert!(is_safe(&[status(true, 5, 3, 0), status(true, 8, 0, 0)], true));
         assert!(is_safe(&[status(true, 7, 0, 1)], true), "a lost image has no copy to discard");
-        assert!(is_safe(&[None, None], true), "older releases do not block");
         assert!(is_safe(&[status(false, 0, 0, 0)], false));
 
         assert!(!is_safe(&[status(true, 5, 3, 0), status(true, 7, 1, 0)], true));
-        assert!(!is_safe(&[status(true, 5, 3, 0), None], true));
         assert!(!is_safe(&[status(false, 0, 0, 0)], true), "the first scan is still running");
         assert!(!is_safe(&[status(false, 8, 0, 0)], false));
         assert!(!is_safe(&[], true));
@@ -258,14 +245,14 @@ mod tests {
     fn member_with_recovered_images_waits_until_they_are_copied() {
         let others = [(NodeId(1), status(true, 6, 0, 2))];
         let own = [status(true, 8, 0, 0), status(true, 6, 0, 2), status(true, 0, 8, 0), status(false, 0, 0, 0)];
-        assert_eq!(own.map(|own| is_safe_to_leave(own.as_ref(), &others, true)), [false, true, true, true]);
+        assert_eq!(own.map(|own| is_safe_to_leave(Some(&own), &others, true)), [false, true, true, true]);
 
         let with_checksum = |checksum| {
-            let mut status = status(true, 6, 0, 2).unwrap();
+            let mut status = status(true, 6, 0, 2);
             status.lost_checksum = checksum;
             status
         };
-        let others = [(NodeId(1), Some(with_checksum(Some(1))))];
+        let others = [(NodeId(1), with_checksum(Some(1)))];
         let is_safe = |checksum| is_safe_to_leave(Some(&with_checksum(checksum)), &others, true);
         assert_eq!([Some(1), Some(2), None].map(is_safe), [true, false, true], "each may have recovered other images");
     }

@@ -106,7 +106,7 @@ impl ClusterOverview {
         lines.extend(self.former_member_warnings());
         lines.extend(self.statuses().flat_map(|status| &status.wrong_clocks).map(ToString::to_string));
         lines.extend(self.warnings());
-        // A new cluster reports the oldest cluster version until its first election, which is not an upgrade.
+        // A new cluster reports version 7 until its first election, which is not an upgrade.
         if !self.is_before_first_election()
             && let Some(upgrade) = self.upgrade()
         {

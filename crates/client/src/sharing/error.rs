@@ -112,10 +112,8 @@ pub enum SharingError {
     /// `have` is the number of images that the link would have.
     #[error("too many images for one share link: {have} {}", format_link_limit(*.have))]
     LargeLink { have: usize },
-    #[error(
-        "cannot {change} until the cluster's upgrade is finished; hint: ask an administrator to run `client upgrade \
-         finish`, or create a new link"
-    )]
+    /// Never returned.
+    #[error("cannot {change} until the cluster's upgrade is finished")]
     LinkNeedsUpgrade { change: &'static str },
     #[error("a share link cannot be valid for more than a year; hint: pass a shorter duration to --expires")]
     LongLink,

@@ -4,8 +4,8 @@
 //! *manifest*, which the protocol calls the `list`, is an encrypted blob with the images' names and keys
 //! (`link_manifest.rs`).
 //!
-//! From cluster version 9, links are *editable*: one write can remove images and change the link's *terms*, which are
-//! its expiry and views. Before that version, a removed image is revoked, and its manifest entry is *erased* (blanked).
+//! One write can add and remove images, and change the link's expiry and views. A removed image's manifest entry is
+//! *erased* (blanked) until the commit drops it. Links that release 0.2.0 edited were published with such entries.
 //!
 //! The ledger counts a link's views as it does a user's, so a link's ID is a `UserId`. Unlimited views are stored as
 //! `MAX_VIEWS`. The protocol calls a link's images its `pictures`.
@@ -22,11 +22,10 @@ use image_cloud_base::config::secrets::random_bytes;
 use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::identity::{BlobKey, ShareLinkSecret};
 use image_cloud_base::protocol::blobs::FileHash;
-use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::rights::{ImageRightsAction, MAX_VIEWS};
 use image_cloud_base::protocol::share_links::{
-    CreateShareLinkRequest, CreateShareLinkResponse, MAX_IMAGES_PER_EDITABLE_LINK, MAX_IMAGES_PER_LINK,
-    MAX_LINK_TTL_MS, PutShareLinkRequest, ShareLinkChange, ShareLinkImage,
+    CreateShareLinkRequest, CreateShareLinkResponse, MAX_IMAGES_PER_EDITABLE_LINK, MAX_LINK_TTL_MS,
+    PutShareLinkRequest, ShareLinkChange, ShareLinkImage,
 };
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_image::{ImageSizeLimits, PreviewKind};
@@ -49,7 +48,6 @@ const MANIFEST_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Pending changes to a new or existing share link. The recipient sees none of them before [`commit`](Self::commit).
 pub struct ShareLinkEditor<'a> {
     session: &'a UserSession,
-    link_limits: ShareLinkLimits,
     secret: ShareLinkSecret,
     thumbnail_seed: ThumbnailSeed,
     /// The link before the edit, or `None` for a new link.
@@ -79,37 +77,16 @@ struct AddedImage {
     catalog_record: CatalogEntry,
 }
 
-/// What the cluster's version allows share links to do.
+/// The limits of a share link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ShareLinkLimits {
     pub max_images: usize,
-    /// Whether links are editable: their expiry can change, and their views can change between limited and unlimited.
-    pub can_change_terms: bool,
 }
 
-impl ShareLinkLimits {
-    fn new(is_editable: bool) -> ShareLinkLimits {
-        let max_images = if is_editable { MAX_IMAGES_PER_EDITABLE_LINK } else { MAX_IMAGES_PER_LINK };
-        ShareLinkLimits { max_images, can_change_terms: is_editable }
-    }
-
-    /// Checks that one link can hold `count` images.
-    pub fn check_image_count(&self, count: usize) -> Result<(), SharingError> {
-        if count > self.max_images { Err(SharingError::LargeLink { have: count }) } else { Ok(()) }
-    }
-
-    pub(super) fn check_can_change_expiry(self) -> Result<(), SharingError> {
-        self.check_can_change_terms("change the expiry of a share link")
-    }
-
-    pub(super) fn check_can_switch_views(self) -> Result<(), SharingError> {
-        self.check_can_change_terms("switch a share link between limited and unlimited views")
-    }
-
-    fn check_can_change_terms(self, change: &'static str) -> Result<(), SharingError> {
-        if self.can_change_terms { Ok(()) } else { Err(SharingError::LinkNeedsUpgrade { change }) }
-    }
+/// Checks that one link can hold `count` images.
+pub(super) fn check_link_size(count: usize) -> Result<(), SharingError> {
+    if count > MAX_IMAGES_PER_EDITABLE_LINK { Err(SharingError::LargeLink { have: count }) } else { Ok(()) }
 }
 
 /// The result of [`ShareLinkEditor::commit`].
@@ -118,16 +95,12 @@ impl ShareLinkLimits {
 pub struct CommittedShareLink {
     pub link: CreatedShareLink,
     pub id: UserId,
-    /// Whether a node running release 0.2.0 rejected the new manifest. Removed images no longer open, but the link
-    /// still has their names, and its previous title and previews.
-    pub is_list_outdated: bool,
 }
 
 impl UserSession {
-    /// Returns what the cluster's version allows share links to do.
+    /// Returns the limits of a share link.
     pub async fn share_link_limits(&self) -> Result<ShareLinkLimits, SharingError> {
-        let listing = self.cluster.describe_share_links(self.signer()).await?;
-        Ok(ShareLinkLimits::new(listing.is_editable))
+        Ok(ShareLinkLimits { max_images: MAX_IMAGES_PER_EDITABLE_LINK })
     }
 
     /// Starts a new share link, which needs at least one image.
@@ -138,7 +111,6 @@ impl UserSession {
         self.check_link_expiry(options.until)?;
         Ok(ShareLinkEditor {
             session: self,
-            link_limits: self.share_link_limits().await?,
             secret: ShareLinkSecret(random_bytes()?),
             thumbnail_seed: ThumbnailSeed(Zeroizing::new(random_bytes()?)),
             published: None,
@@ -175,30 +147,17 @@ impl UserSession {
         let current = current.ok_or(SharingError::NoList { number: link.number })?;
         let link = DecryptedShareLink { until: current.until, rights: current.pictures, ..link.clone() };
 
-        let current_hash = listing.lists.get(&link.number).copied();
-        // Only an editable link can start from an empty manifest. Other links must keep their erased entries.
-        let can_start_empty = removes_all_images && listing.is_editable;
-        let (published_manifest, manifest_hash) = match current_hash {
-            Some(hash) if can_start_empty => (None, hash),
-            _ => {
-                let (manifest, hash) = self.fetch_manifest(&link, &secret, current_hash).await?;
-                (Some(manifest), hash)
-            }
-        };
+        let manifest_hash = *listing.lists.get(&link.number).ok_or(SharingError::NoList { number: link.number })?;
+        let published_manifest =
+            if removes_all_images { None } else { Some(self.fetch_manifest(&link, &secret, manifest_hash).await?) };
         let mut manifest = match &published_manifest {
             Some(manifest) => manifest.clone(),
             None => self.empty_manifest(link.name.clone().unwrap_or_default()),
         };
-        if removes_all_images {
-            for entry in &mut manifest.images {
-                entry.erase();
-            }
-        }
         let thumbnail_seed = self.recover_or_replace_thumbnail_seed(&mut manifest)?;
 
         Ok(ShareLinkEditor {
             session: self,
-            link_limits: ShareLinkLimits::new(listing.is_editable),
             secret,
             thumbnail_seed,
             until: link.until,
@@ -242,31 +201,24 @@ impl UserSession {
         if until > latest_expiry { Err(SharingError::LongLink) } else { Ok(()) }
     }
 
-    /// Fetches a share link's current manifest and its hash, retrying because a lagging node may serve a stale one.
-    /// Nodes running release 0.2.0 do not report `current_hash`. A manifest then counts as current if it lists all of
-    /// the link's images.
+    /// Fetches the manifest with `current_hash`, retrying because a lagging node may serve a stale one.
     async fn fetch_manifest(
         &self,
         link: &DecryptedShareLink,
         secret: &ShareLinkSecret,
-        current_hash: Option<FileHash>,
-    ) -> Result<(ShareLinkManifest, FileHash), SharingError> {
+        current_hash: FileHash,
+    ) -> Result<ShareLinkManifest, SharingError> {
         let offset = 0;
         for _ in 0..MAX_MANIFEST_ATTEMPTS {
             let response = self.cluster.download_blob(self.signer(), link.number, offset).await?;
-            // A failed read yields no bytes, which fail to decrypt and so cause a retry.
+            // A failed read yields no bytes, which have another hash and so cause a retry.
             let sealed = self.cluster.read_blob(response).await.unwrap_or_default();
             let hash = FileHash(*blake3::hash(&sealed).as_bytes());
-            if let Some(json) = secret.list_key().open_with_nonce(&sealed)
-                && let Ok(manifest) = serde_json::from_slice::<ShareLinkManifest>(&json)
+            if hash == current_hash
+                && let Some(json) = secret.list_key().open_with_nonce(&sealed)
+                && let Ok(manifest) = serde_json::from_slice(&json)
             {
-                let is_current = match current_hash {
-                    Some(current_hash) => hash == current_hash,
-                    None => lists_all_images(&manifest, link),
-                };
-                if is_current {
-                    return Ok((manifest, hash));
-                }
+                return Ok(manifest);
             }
             sleep(MANIFEST_RETRY_DELAY).await;
         }
@@ -284,15 +236,6 @@ impl ShareLinkEditor<'_> {
         self.published.is_none()
     }
 
-    pub(super) fn limits(&self) -> ShareLinkLimits {
-        self.link_limits
-    }
-
-    /// Whether the cluster is at version 9 or later.
-    fn is_editable(&self) -> bool {
-        self.link_limits.can_change_terms
-    }
-
     /// Returns the ID and name of each image that the link has after the commit.
     pub fn images(&self) -> Vec<(ImageId, String)> {
         let added = self.added.lock();
@@ -300,12 +243,10 @@ impl ShareLinkEditor<'_> {
         entries.map(|entry| (entry.image, entry.name.clone())).collect()
     }
 
-    /// Checks that the link has room for more images. Before cluster version 9, removed images still count.
+    /// Checks that the link has room for more images.
     pub fn check_room(&self, additional: usize) -> Result<(), SharingError> {
-        let existing =
-            if self.is_editable() { self.manifest.listed_images().count() } else { self.manifest.images.len() };
-        let count = existing + self.added.lock().len();
-        self.link_limits.check_image_count(count.saturating_add(additional))
+        let count = self.manifest.listed_images().count() + self.added.lock().len();
+        check_link_size(count.saturating_add(additional))
     }
 
     pub fn set_title(&mut self, title: Option<&str>) {
@@ -321,20 +262,14 @@ impl ShareLinkEditor<'_> {
     pub fn set_expiry(&mut self, until: UnixMillis) -> Result<(), SharingError> {
         if until != self.until {
             self.session.check_link_expiry(until)?;
-            if self.published.is_some() {
-                self.link_limits.check_can_change_expiry()?;
-            }
             self.until = until;
         }
         Ok(())
     }
 
     /// Sets the remaining views of every image that is not revoked. `None` means unlimited.
-    pub fn set_views(&mut self, views: Option<u64>) -> Result<(), SharingError> {
+    pub fn set_views(&mut self, views: Option<u64>) {
         let is_limited = views.is_some();
-        if self.manifest.listed_images().any(|entry| entry.is_counted != is_limited) {
-            self.link_limits.check_can_switch_views()?;
-        }
         for entry in &mut self.manifest.images {
             if !entry.is_erased() {
                 entry.is_counted = is_limited;
@@ -342,7 +277,6 @@ impl ShareLinkEditor<'_> {
         }
         self.views = views;
         self.resets_views = true;
-        Ok(())
     }
 
     pub fn remove(&mut self, image: ImageId) {
@@ -414,14 +348,14 @@ impl ShareLinkEditor<'_> {
         Ok(image)
     }
 
-    /// Revokes the removed images, then publishes the other changes. From cluster version 9, the latter is one atomic
-    /// write, which fails if the link was edited elsewhere in the meantime.
+    /// Revokes the removed images, then publishes the other changes. The latter is one atomic write, which
+    /// fails if the link was edited elsewhere in the meantime.
     pub async fn commit(mut self) -> Result<CommittedShareLink, SharingError> {
         let identity = &self.session.identity;
         self.revoke_removed_images().await?;
         // Concurrent calls of `add` may together have exceeded the limit, so check the images that are already added.
         self.check_room(0)?;
-        self.prepare_or_apply_view_reset().await?;
+        self.prepare_view_reset().await?;
         let removed = self.removed_images();
         let (ledger_images, catalog_records) = self.finish_manifest();
 
@@ -441,12 +375,7 @@ impl ShareLinkEditor<'_> {
             identity.retire_catalog_entry(*image)?;
         }
 
-        let adds_images = !catalog_records.is_empty();
-        let response = match self.publish(ledger_images, removed).await {
-            Ok(response) => response,
-            Err(error) if adds_images => return Err(error),
-            Err(error) => return self.tolerate_outdated_node(error),
-        };
+        let response = self.publish(ledger_images, removed).await?;
         // Catalog records let commands look up images by their original file names.
         for catalog_record in &catalog_records {
             identity.save_catalog_entry(catalog_record)?;
@@ -454,22 +383,9 @@ impl ShareLinkEditor<'_> {
         Ok(self.commit_result(response))
     }
 
-    /// Handles the failure to publish an edit that adds no images. Release 0.2.0 rejects every such edit, but the
-    /// removed images are already revoked, so the commit succeeds with an outdated manifest. Other errors are returned.
-    fn tolerate_outdated_node(&self, error: SharingError) -> Result<CommittedShareLink, SharingError> {
-        let Some(published) = &self.published else { return Err(error) };
-        let is_from_outdated_node = !self.is_editable() && error.problem_code() == Some(ProblemCode::BadRequest);
-        if !is_from_outdated_node {
-            return Err(error);
-        }
-        Ok(CommittedShareLink { is_list_outdated: true, ..self.unchanged_result(published) })
-    }
-
     /// Brings the manifest into the form to publish. Returns what the ledger and the catalog need of the added images.
     fn finish_manifest(&mut self) -> (Vec<ShareLinkImage>, Vec<CatalogEntry>) {
-        if self.is_editable() {
-            self.manifest.images.retain(|entry| !entry.is_erased());
-        }
+        self.manifest.images.retain(|entry| !entry.is_erased());
         let mut added = std::mem::take(self.added.get_mut());
         // Concurrent uploads finish in any order, so sort the images by name.
         added.sort_by(|a, b| a.manifest_entry.name.cmp(&b.manifest_entry.name));
@@ -490,9 +406,7 @@ impl ShareLinkEditor<'_> {
     fn differs_from(&self, published: &PublishedLink) -> bool {
         let has_new_manifest = published.manifest.as_ref() != Some(&self.manifest);
         let has_new_expiry = self.until != published.link.until;
-        // Before cluster version 9, `prepare_or_apply_view_reset` has already set the views.
-        let has_new_views = self.resets_views && self.is_editable();
-        has_new_manifest || has_new_expiry || has_new_views
+        has_new_manifest || has_new_expiry || self.resets_views
     }
 
     /// Uploads the manifest and submits the link to the ledger.
@@ -517,10 +431,6 @@ impl ShareLinkEditor<'_> {
             views: self.views.unwrap_or(MAX_VIEWS),
             note: session.seal_note(&self.secret, &manifest)?,
         };
-        if !self.is_editable() {
-            // On an older cluster, the request that creates a link also extends an existing one.
-            return Ok(session.cluster.create_share_link(signer, new_request_id(), &link).await?);
-        }
         let previous_list = self.published.as_ref().map(|published| published.manifest_hash);
         let change = ShareLinkChange { previous_list, removed, resets_views: self.resets_views };
         Ok(session.cluster.put_share_link(signer, &PutShareLinkRequest { link, change }).await?)
@@ -550,11 +460,8 @@ impl ShareLinkEditor<'_> {
         Ok(())
     }
 
-    /// Handles the reset that [`set_views`](Self::set_views) asked for:
-    /// - If no image's views would change, cancels the reset.
-    /// - For an editable link, removes the revoked images, and leaves the reset itself to `publish`.
-    /// - On an older cluster, applies the reset now.
-    async fn prepare_or_apply_view_reset(&mut self) -> Result<(), SharingError> {
+    /// Prepares the reset that [`set_views`](Self::set_views) asked for, or cancels it if no image's views would change.
+    async fn prepare_view_reset(&mut self) -> Result<(), SharingError> {
         let session = self.session;
         let link_id = self.id();
         if !self.resets_views || self.is_new() {
@@ -567,7 +474,7 @@ impl ShareLinkEditor<'_> {
         let retained: BTreeSet<ImageId> = self.manifest.listed_images().map(|entry| entry.image).collect();
         let target_views = self.views.unwrap_or(MAX_VIEWS);
         let mut revoked = BTreeMap::new();
-        let mut to_reset = Vec::new();
+        let mut changes_views = false;
         for (image, balance) in balances {
             if !retained.contains(&image) || balance.left == target_views {
                 continue;
@@ -575,31 +482,21 @@ impl ShareLinkEditor<'_> {
             if balance.is_revoked {
                 revoked.insert(image, balance);
             } else {
-                to_reset.push(image);
+                changes_views = true;
             }
         }
 
-        if to_reset.is_empty() {
+        if !changes_views {
             self.resets_views = false;
             return Ok(());
         }
 
-        if self.is_editable() {
-            // Publishing resets every image in the link, which would make revoked images viewable again. Record their
-            // revocations locally, and remove them from the link.
-            for (image, balance) in &revoked {
-                session.identity.note_permission(*image, link_id, *balance)?;
-            }
-            self.retain(|image| !revoked.contains_key(&image));
-        } else if let Some(left) = self.views {
-            // An older cluster cannot reset a whole link, so set the views of each image now. Unlimited views need no
-            // reset, because such a cluster allows them only if they were unlimited before.
-            let action = ImageRightsAction::SetQuota { user: link_id, left };
-            let size_limits = ImageSizeLimits::default();
-            for image in to_reset {
-                session.act_by_id(image, action, new_request_id(), &size_limits).await?;
-            }
+        // Publishing resets every image in the link, which would make revoked images viewable again. Record their
+        // revocations locally, and remove them from the link.
+        for (image, balance) in &revoked {
+            session.identity.note_permission(*image, link_id, *balance)?;
         }
+        self.retain(|image| !revoked.contains_key(&image));
         Ok(())
     }
 
@@ -618,13 +515,8 @@ impl ShareLinkEditor<'_> {
     fn commit_result(&self, response: CreateShareLinkResponse) -> CommittedShareLink {
         let url = format!("{}#{}", response.address, self.secret.encode());
         let link = CreatedShareLink { number: response.number, url, is_public: response.is_public };
-        CommittedShareLink { link, id: self.id(), is_list_outdated: false }
+        CommittedShareLink { link, id: self.id() }
     }
-}
-
-/// Whether the manifest has an entry for every image that the link has in the ledger.
-fn lists_all_images(manifest: &ShareLinkManifest, link: &DecryptedShareLink) -> bool {
-    link.rights.keys().all(|image| manifest.images.iter().any(|entry| entry.image == *image))
 }
 
 #[cfg(test)]
@@ -632,12 +524,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn image_limit_is_inclusive_and_higher_for_editable_links() {
-        for (is_editable, limit) in [(false, 100), (true, 1_000)] {
-            let limits = ShareLinkLimits::new(is_editable);
-            limits.check_image_count(limit).unwrap();
-            let result = limits.check_image_count(limit + 1);
-            assert!(matches!(result, Err(SharingError::LargeLink { have }) if have == limit + 1));
-        }
+    fn image_limit_is_inclusive() {
+        check_link_size(1_000).unwrap();
+        assert!(matches!(check_link_size(1_001), Err(SharingError::LargeLink { have: 1_001 })));
     }
 }

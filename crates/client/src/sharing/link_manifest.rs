@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Thumbnails are part of their image's blob. They are therefore deleted with the image, and need no entry in the
-//! ledger (the cluster's replicated state). The page of release 0.2.0 ignores them.
+//! ledger (the cluster's replicated state).
 //!
 //! To load a thumbnail, the page downloads only the end of the blob and decrypts it with AES-CTR. Such decryption can
 //! start at any AES block, so each thumbnail is padded to start at a block boundary.
@@ -25,7 +25,7 @@ use zeroize::Zeroizing;
 
 const AES_BLOCK_BYTES: usize = 16;
 
-/// The list of images that a share link's page loads. Release 0.2.0 neither writes nor preserves the optional fields.
+/// The list of images that a share link's page loads. Links from release 0.2.0 lack the optional fields.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ShareLinkManifest {
     #[serde(rename = "from")]

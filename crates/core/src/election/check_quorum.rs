@@ -139,7 +139,7 @@ impl Election {
             return newly_lost;
         }
 
-        // A follower acknowledges nothing while it syncs a vote (or, before release 0.6.0, any entry). The timer
+        // A follower acknowledges nothing while it syncs a vote. The timer
         // therefore restarts while a slow disk is syncing (E9).
         let awaits_raft_acks = cause == Missing::RaftAcks && stage != LossStage::Silent;
         if awaits_raft_acks && self.is_waiting_for_slow_disk() {

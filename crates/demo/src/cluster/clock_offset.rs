@@ -4,8 +4,6 @@
 //! query bounds the offset. The bounds of all queries are intersected, which lets the fastest ones decide. Unlike an
 //! average, the result holds on congested and asymmetric links.
 
-use std::ops::RangeInclusive;
-
 use image_cloud_base::id::NodeId;
 use serde::{Deserialize, Serialize};
 
@@ -38,12 +36,12 @@ pub(crate) struct OffsetBounds {
 }
 
 impl OffsetBounds {
-    /// Narrows `previous` with a query in which the node's time was within `clock`.
-    pub fn narrow(previous: Option<OffsetBounds>, exchange: Exchange, clock: &RangeInclusive<u64>) -> OffsetBounds {
+    /// Narrows `previous` with a query in which the node's time was `clock_ms`.
+    pub fn narrow(previous: Option<OffsetBounds>, exchange: Exchange, clock_ms: u64) -> OffsetBounds {
         // The offset is lowest if the node read its clock just as the response arrived, and highest if it did so just
         // as the query was sent. Each bound is widened by 1 ms, because both clocks round down to milliseconds.
-        let low = *clock.start() as f64 - exchange.received_ms as f64 - 1.0;
-        let high = *clock.end() as f64 - exchange.sent_ms as f64 + 1.0;
+        let low = clock_ms as f64 - exchange.received_ms as f64 - 1.0;
+        let high = clock_ms as f64 - exchange.sent_ms as f64 + 1.0;
         let measured = OffsetBounds { low, high, at_ms: exchange.received_ms };
         let Some(previous) = previous else { return measured };
 
@@ -71,7 +69,7 @@ mod tests {
     /// Returns the offset and error after queries with the given send time, node time and arrival time.
     fn estimate(queries: &[(u64, u64, u64)]) -> (i64, u64) {
         let bounds = queries.iter().fold(None, |bounds, &(sent_ms, node_ms, received_ms)| {
-            Some(OffsetBounds::narrow(bounds, Exchange { sent_ms, received_ms }, &(node_ms..=node_ms)))
+            Some(OffsetBounds::narrow(bounds, Exchange { sent_ms, received_ms }, node_ms))
         });
         let clock = bounds.unwrap().estimate(NodeId(1));
         (clock.offset_ms, clock.error_ms)

@@ -32,8 +32,8 @@ const MAX_RECORDS: usize = 50_000;
 const MIN_RETAINED_SILENCE_MS: u64 = 1000;
 /// Heartbeats in this first part of a silence do not show that the node kept running.
 const HEARTBEAT_GRACE_MS: u64 = MIN_RETAINED_SILENCE_MS;
-/// An event's time is unreliable if it needs a larger correction than this. Smaller ones are normal for a node whose
-/// clock is known only to the second, from the HTTP `Date` header.
+/// An event's time is unreliable if it needs a larger correction than this. Smaller ones are normal on a slow link,
+/// which leaves the offset of a clock uncertain.
 const MAX_CORRECTION_MS: u64 = 3000;
 /// A node counts as running while its heartbeats are no further apart than this.
 pub(crate) const MAX_HEARTBEAT_GAP_MS: u64 = 1500;
@@ -110,7 +110,7 @@ impl ClusterHistory {
             silence.restarted_ms = Some(received_ms.saturating_sub(status.uptime_ms));
         }
         if let Some(clock) = clock {
-            history.clock_offset = Some(OffsetBounds::narrow(history.clock_offset, exchange, &clock));
+            history.clock_offset = Some(OffsetBounds::narrow(history.clock_offset, exchange, clock));
         }
 
         // A node in standby reports no settings, so keep those with which it ran.

@@ -519,8 +519,8 @@ mod tests {
         for element in ["rect", "text", "svg", "pattern"] {
             let opened = svg.matches(&format!("<{element} ")).count();
             let closed = svg.matches(&format!("</{element}>")).count();
-            // The rectangle inside the pattern is self-closing.
-            let self_closing = usize::from(element == "rect");
+            // The background and the rectangle inside the pattern are self-closing.
+            let self_closing = if element == "rect" { 2 } else { 0 };
             assert_eq!(opened, closed + self_closing, "{element}");
         }
         assert!(!svg.contains("NaN") && !svg.contains("inf"));

@@ -1,5 +1,5 @@
 //! Adds the conditions that the nodes state about themselves to a run's manifest, and warns about those that the user
-//! probably does not expect. Older nodes state fewer conditions, or none.
+//! probably does not expect.
 
 use std::collections::BTreeMap;
 

@@ -90,9 +90,6 @@ impl Board {
             NodeRequestError::Refused(problem) if problem.code == ProblemCode::Unauthorized => {
                 SetupError::Unavailable(NO_TOKEN.to_owned())
             }
-            NodeRequestError::Refused(problem) if problem.code == ProblemCode::NotFound => SetupError::Unavailable(
-                format!("the nodes are too old to connect several machines; hint: upgrade one to {RELEASE}"),
-            ),
             _ => SetupError::unavailable_at(&format!("cannot reach the cluster: {error}"), &self.urls),
         }
     }
@@ -341,7 +338,6 @@ mod tests {
         let refused = |code| NodeRequestError::Refused(Box::new(ProblemDetails::new(code, "no")));
         for (error, hint) in [
             (refused(ProblemCode::Unauthorized), "--admin-token-file"),
-            (refused(ProblemCode::NotFound), RELEASE),
             (NodeRequestError::Timeout(REQUEST_TIMEOUT), url.as_str()),
         ] {
             let error = board.setup_error(&error);

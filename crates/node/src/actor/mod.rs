@@ -18,6 +18,7 @@ use image_cloud_base::platform::process::TIMER_RESOLUTION;
 use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
 use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::membership::cluster_size_warning;
+use image_cloud_base::protocol::peer_frame::HeartbeatDetails;
 use image_cloud_base::protocol::status::{ClockSkew, NodeState, RaftRole};
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::task::spawn;
@@ -29,7 +30,7 @@ use tokio::sync::watch;
 
 use crate::actor::host::ActorHost;
 use crate::actor::narrator::Narrator;
-use crate::actor::node_core::{HeartbeatDetails, NodeCore, NodeCoreEffect, NodeCoreInput};
+use crate::actor::node_core::{NodeCore, NodeCoreEffect, NodeCoreInput};
 use crate::cluster_upgrade::initialize_cluster_version;
 use crate::console::{self, detail};
 use crate::jobs::{JobQueue, WorkerContext};
@@ -334,11 +335,13 @@ impl Handler<RaftChanged> for NodeActor {
     }
 }
 
-/// A heartbeat from a peer.
+/// A heartbeat from a peer. Its details are in the same message, so that the coordinator never places a job using a
+/// new heartbeat and an old load report.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct HeartbeatReceived {
     pub heartbeat: Heartbeat,
+    pub details: HeartbeatDetails,
     /// Arrival time, excluding any wait in the mailbox.
     pub at: MonotonicTime,
 }
@@ -346,30 +349,13 @@ pub struct HeartbeatReceived {
 impl Handler<HeartbeatReceived> for NodeActor {
     type Result = ();
 
-    fn handle(&mut self, heartbeat: HeartbeatReceived, context: &mut Self::Context) {
-        self.handle(DetailedHeartbeatReceived { heartbeat, details: HeartbeatDetails::default() }, context);
-    }
-}
-
-/// A heartbeat from a peer, with the details that newer cluster versions add, such as the load report. Both are in one
-/// message, so that the coordinator never places a job using a new heartbeat and an old load report.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub(crate) struct DetailedHeartbeatReceived {
-    pub heartbeat: HeartbeatReceived,
-    pub details: HeartbeatDetails,
-}
-
-impl Handler<DetailedHeartbeatReceived> for NodeActor {
-    type Result = ();
-
-    fn handle(&mut self, message: DetailedHeartbeatReceived, context: &mut Self::Context) {
-        let HeartbeatReceived { heartbeat, at } = message.heartbeat;
+    fn handle(&mut self, message: HeartbeatReceived, context: &mut Self::Context) {
+        let HeartbeatReceived { heartbeat, details, at } = message;
         if !self.core.has_failed() {
             self.raft.record_clock_sample(heartbeat.member, UnixMillis(heartbeat.unix_ms), at);
             self.shared.record_heartbeat(heartbeat.member, at);
         }
-        let effects = traced::on_heartbeat(&mut self.core, at, heartbeat, message.details);
+        let effects = traced::on_heartbeat(&mut self.core, at, heartbeat, details);
         self.apply_effects(effects, context);
     }
 }

@@ -35,7 +35,7 @@ use image_cloud_core::membership::Membership;
 use image_cloud_core::node_lifecycle::{self, NodeRecovery, NodeRecoveryEffect, NodeRecoveryInput};
 
 use election_history::UnrecordedElections;
-pub use events::{HeartbeatDetails, RaftTimings};
+pub use events::RaftTimings;
 pub use peers::KnownPeers;
 
 /// The state machines of one node.

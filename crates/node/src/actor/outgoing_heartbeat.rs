@@ -1,10 +1,9 @@
-//! Decides what a heartbeat contains at each cluster version, for the heartbeat task and for the simulator.
+//! Decides what a heartbeat contains, for the heartbeat task and for the simulator.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use image_cloud_base::id::{LogPosition, MemberId, NodeId};
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::election::Heartbeat;
 use image_cloud_base::protocol::heartbeat_acks::HeartbeatAcks;
 use image_cloud_base::protocol::load::LoadReport;
@@ -18,7 +17,6 @@ pub struct HeartbeatInputs {
     pub member: MemberId,
     pub unix_ms: u64,
     pub sequence: u64,
-    pub version: ClusterVersion,
     pub view: NodeLeadershipView,
     pub workers: u32,
     pub sample: LoadSample,
@@ -30,11 +28,11 @@ pub struct HeartbeatInputs {
     pub agreeing_peers: BTreeSet<NodeId>,
 }
 
-/// A heartbeat that is ready to send. `report` and `acks` are `None` if the cluster version does not support them.
+/// A heartbeat that is ready to send.
 pub struct OutgoingHeartbeat {
     pub heartbeat: Heartbeat,
-    pub report: Option<LoadReport>,
-    pub acks: Option<HeartbeatAcks>,
+    pub report: LoadReport,
+    pub acks: HeartbeatAcks,
     /// Which peers receive the heartbeat.
     pub plan: HeartbeatPlan,
 }
@@ -55,16 +53,9 @@ pub fn next_heartbeat(filter: &mut HeartbeatFilter, inputs: HeartbeatInputs) -> 
         coordinator: inputs.view.coordinator,
     };
 
-    let version = inputs.version;
-    // With sparse heartbeats, followers of the same coordinator send each other fewer heartbeats.
-    let reduced_rate_peers =
-        if version >= ClusterVersion::SPARSE_HEARTBEATS { inputs.agreeing_peers } else { BTreeSet::new() };
-    let plan = filter.plan(&heartbeat, &inputs.acks, reduced_rate_peers);
+    let plan = filter.plan(&heartbeat, &inputs.acks, inputs.agreeing_peers);
     if plan.is_empty() {
         return None;
     }
-
-    let report = (version >= ClusterVersion::LOAD_REPORTS).then_some(inputs.sample.report);
-    let acks = (version >= ClusterVersion::HEARTBEAT_ACKS).then_some(inputs.acks);
-    Some(OutgoingHeartbeat { heartbeat, report, acks, plan })
+    Some(OutgoingHeartbeat { heartbeat, report: inputs.sample.report, acks: inputs.acks, plan })
 }

@@ -4,10 +4,11 @@
 //! Each function must therefore pass on exactly what it logs.
 
 use image_cloud_base::protocol::election::Heartbeat;
+use image_cloud_base::protocol::peer_frame::HeartbeatDetails;
 use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::election::RaftView;
 
-use crate::actor::node_core::{HeartbeatDetails, NodeCore, NodeCoreEffect, RaftTimings};
+use crate::actor::node_core::{NodeCore, NodeCoreEffect, RaftTimings};
 use crate::jobs::LoadSample;
 
 pub(super) fn on_tick(

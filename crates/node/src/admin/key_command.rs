@@ -48,8 +48,7 @@ pub fn rotate(location: &ClusterKeyLocation) -> Result<String, NodeError> {
     text += &next_steps;
     // `run_key_sync_loop` spreads new keys to the other members, but not retirements.
     text += "Any other member fetches the new key within seconds from a running member that has it. Until then, it \
-             rejects images encrypted with that key. If the cluster version is still 0.1.0, members do not fetch keys, \
-             so run `cloud-node key import` on each of them.\n";
+             rejects images encrypted with that key.\n";
     Ok(text)
 }
 

@@ -118,13 +118,11 @@ fn open_backup(
     config: &ClusterConfig,
 ) -> Result<(BackupMetadata, ExportedState, BackupImages), NodeError> {
     let BackupFile { metadata, state: replica, blobs: reader } = BackupFile::open(file)?;
-    let version = replica.state().cluster_version();
     let images = BackupImages {
         reader,
         root: config.blob_directory(),
         bucket: config.blob_bucket()?,
         cluster: metadata.cluster,
-        version,
     };
     Ok((metadata, replica, images))
 }

@@ -12,7 +12,6 @@ use image_cloud_base::fs::{Staging, replace_file_with};
 use image_cloud_base::id::ClusterId;
 use image_cloud_base::platform::fs::sync_directory;
 use image_cloud_base::protocol::blobs::BlobRef;
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::units::format::pluralize;
 
 use super::NodeError;
@@ -97,7 +96,6 @@ pub(super) struct BackupImages {
     pub root: PathBuf,
     pub bucket: Option<BucketUrl>,
     pub cluster: ClusterId,
-    pub version: ClusterVersion,
 }
 
 impl BackupImages {
@@ -128,8 +126,7 @@ impl BackupImages {
 
         let root = self.root.clone();
         let write_error = |source| DisasterRecoveryError::ImagesUnwritable { path: root.clone(), source };
-        let directory = claim_blob_directory(&self.root, self.cluster, self.version, &self.reader.referenced)
-            .map_err(write_error)?;
+        let directory = claim_blob_directory(&self.root, self.cluster, &self.reader.referenced).map_err(write_error)?;
         let report = self.copy_all(options, |reader, blob| write_blob(reader, blob, &directory))?;
         sync_directory(&directory).map_err(write_error)?;
         Ok(report)

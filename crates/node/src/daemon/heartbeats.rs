@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::load::LoadReport;
 use image_cloud_base::time;
 use image_cloud_base::timer::Ticker;
@@ -28,7 +27,6 @@ pub async fn send_heartbeats(node: Arc<Node>, settings: HeartbeatSettings) {
     let raft_views = raft.views();
     let mut ticker = Ticker::new(interval);
     let job_queue = &node.desk;
-    let mut version = ClusterVersion::OLDEST;
     for sequence in 1.. {
         ticker.tick().await;
         // Tests can make this task panic or exit here.
@@ -41,11 +39,6 @@ pub async fn send_heartbeats(node: Arc<Node>, settings: HeartbeatSettings) {
         if has_raft_stopped {
             return;
         }
-        // Reading the cluster version locks the replicated state. The version never decreases, so stop reading it once
-        // it reaches the newest one that this binary knows.
-        if version < ClusterVersion::NEWEST {
-            version = raft.cluster_version();
-        }
 
         let sample = job_queue.sample_load();
         let node_view = node.shared.view();
@@ -57,7 +50,6 @@ pub async fn send_heartbeats(node: Arc<Node>, settings: HeartbeatSettings) {
             member: node.shared.member,
             unix_ms: time::unix_millis(),
             sequence,
-            version,
             view: node_view,
             workers,
             sample,
@@ -70,18 +62,7 @@ pub async fn send_heartbeats(node: Arc<Node>, settings: HeartbeatSettings) {
             continue;
         };
 
-        // Send the richest format that the cluster version allows. Under an older version, `acks` is `None`, and
-        // under a still older one, so is `report`.
-        let disk_headroom_bytes = Some(raft.disk_headroom());
-        let peers = &node.membership.links;
-        let Some(report) = report else {
-            peers.heartbeat(heartbeat);
-            continue;
-        };
-        let report = LoadReport { disk_headroom_bytes, ..report };
-        match acks {
-            Some(acks) => peers.heartbeat_with_acks(heartbeat, report, acks, &plan),
-            None => peers.heartbeat_with_load(heartbeat, report),
-        }
+        let report = LoadReport { disk_headroom_bytes: Some(raft.disk_headroom()), ..report };
+        node.membership.links.heartbeat(heartbeat, report, acks, &plan);
     }
 }

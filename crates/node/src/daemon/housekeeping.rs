@@ -126,7 +126,7 @@ pub fn check_certificate_address(options: &NodeOptions, credentials: &NodeTlsCre
         && !credentials.is_valid_for(ip)
     {
         log::warn!(
-            "node {id}: the certificate does not list {0}, so curl, browsers and clients before 0.4.0 reject it; \
+            "node {id}: the certificate does not list {0}, so curl and browsers reject it; \
              hint: run `cloud-node init --out secrets --add {id}={0}`, and copy node-{id}.pem and node-{id}.key \
              from secrets/node-{id} to this computer",
             advertised.http

@@ -3,22 +3,17 @@
 use std::io;
 use std::net::{IpAddr, TcpListener};
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::future::BoxFuture;
 use image_cloud_base::id::MemberId;
 use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
 use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
-use image_cloud_base::protocol::heartbeat_acks::HeartbeatAcks;
-use image_cloud_base::protocol::load::LoadReport;
 use image_cloud_base::protocol::message_summary::Endpoint;
+use image_cloud_base::protocol::peer_frame::HeartbeatDetails;
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
 use image_cloud_base::time;
 
-use crate::actor::node_core::HeartbeatDetails;
-use crate::actor::{
-    DetailedHeartbeatReceived, ElectionMessageReceived, GetSyncState, HeartbeatReceived, PeerConnectionClosed,
-};
+use crate::actor::{ElectionMessageReceived, GetSyncState, HeartbeatReceived, PeerConnectionClosed};
 use crate::console::log_message;
 use crate::pause;
 use crate::services::Node;
@@ -64,8 +59,10 @@ impl InboundPeerHandler {
             self.node.shared.node()
         );
     }
+}
 
-    fn receive_heartbeat(&self, heartbeat: Heartbeat, details: HeartbeatDetails) {
+impl PeerMessageHandler for InboundPeerHandler {
+    fn heartbeat(&self, heartbeat: Heartbeat, details: HeartbeatDetails) {
         // If another computer reaches this node at an additional address, tell discovery to move the node there.
         if self.discovery_host.is_some() && self.node.remote_members().contains(&heartbeat.member) {
             self.node.shared.reachability.reached_address.send_replace(self.discovery_host);
@@ -74,32 +71,9 @@ impl InboundPeerHandler {
         if let Some(bytes) = details.report.and_then(|report| report.disk_headroom_bytes) {
             self.node.ledger.raft.record_disk_headroom(heartbeat.member, bytes);
         }
-        let heartbeat = HeartbeatReceived { heartbeat, at: time::now() };
-        if self.node.actor.try_send(DetailedHeartbeatReceived { heartbeat, details }).is_err() {
+        if self.node.actor.try_send(HeartbeatReceived { heartbeat, details, at: time::now() }).is_err() {
             self.log_dropped("a heartbeat");
         }
-    }
-}
-
-impl PeerMessageHandler for InboundPeerHandler {
-    fn heartbeat(&self, heartbeat: Heartbeat) {
-        self.receive_heartbeat(heartbeat, HeartbeatDetails::default());
-    }
-
-    fn heartbeat_with_load(&self, heartbeat: Heartbeat, report: LoadReport) {
-        let details = HeartbeatDetails { report: Some(report), acks: None, sparse_interval: None };
-        self.receive_heartbeat(heartbeat, details);
-    }
-
-    fn heartbeat_with_acks(&self, heartbeat: Heartbeat, report: LoadReport, acks: HeartbeatAcks) {
-        let details = HeartbeatDetails { report: Some(report), acks: Some(acks), sparse_interval: None };
-        self.receive_heartbeat(heartbeat, details);
-    }
-
-    /// Handles a heartbeat from a peer that sends them at a reduced rate. The next one follows after `interval`.
-    fn sparse_heartbeat(&self, heartbeat: Heartbeat, report: LoadReport, acks: HeartbeatAcks, interval: Duration) {
-        let details = HeartbeatDetails { report: Some(report), acks: Some(acks), sparse_interval: Some(interval) };
-        self.receive_heartbeat(heartbeat, details);
     }
 
     fn connected(&self, member: MemberId, source: IpAddr) {

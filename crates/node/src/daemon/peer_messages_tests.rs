@@ -13,6 +13,7 @@ use image_cloud_base::protocol::election::{
 use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::heartbeat_acks::{HeartbeatAcks, PeerAck};
 use image_cloud_base::protocol::load::LoadReport;
+use image_cloud_base::protocol::peer_frame::HeartbeatDetails;
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::{now, unix_millis};
 use image_cloud_core::membership::Membership;
@@ -73,7 +74,7 @@ fn check_transport(handler: &InboundPeerHandler, config: &ClusterConfig) {
     let has_state = |state: &str| format!("{peers:?}").contains(state);
 
     assert!(has_state("has_heartbeat_since_check: false"));
-    handler.heartbeat(heartbeat());
+    handler.heartbeat(heartbeat(), HeartbeatDetails::default());
     assert!(has_state("has_heartbeat_since_check: true"));
 
     assert!(has_state("source: Mutex { data: None"));
@@ -85,7 +86,8 @@ fn check_disk_headroom(handler: &InboundPeerHandler) {
     let voters = BTreeSet::from([handler.node.shared.member, PEER]);
     let disk_space = handler.node.ledger.raft.disk_space();
     let ledger_bytes = 0;
-    handler.heartbeat_with_load(heartbeat(), LoadReport { disk_headroom_bytes: Some(100), ..LoadReport::default() });
+    let report = LoadReport { disk_headroom_bytes: Some(100), ..LoadReport::default() };
+    handler.heartbeat(heartbeat(), HeartbeatDetails { report: Some(report), ..HeartbeatDetails::default() });
     assert!(!disk_space.try_reserve(101, ledger_bytes, &voters));
     assert!(disk_space.try_reserve(99, ledger_bytes, &voters));
 }
@@ -95,7 +97,8 @@ async fn check_round_trip(handler: &InboundPeerHandler) {
     let round_trip = Duration::from_millis(50);
     repeat_until("the round trip is published", || {
         let ack = PeerAck::new(shared.member, Some(now() - round_trip), true);
-        handler.heartbeat_with_acks(heartbeat(), LoadReport::default(), HeartbeatAcks::new(now(), vec![ack]));
+        let acks = HeartbeatAcks::new(now(), vec![ack]);
+        handler.heartbeat(heartbeat(), HeartbeatDetails { acks: Some(acks), ..HeartbeatDetails::default() });
         *shared.quorum_round_trip.lock() >= Some(round_trip)
     })
     .await;

@@ -28,9 +28,8 @@ pub async fn list(node: web::Data<Node>, request: HttpRequest) -> Result<HttpRes
     let signer = signature_auth::authenticate_without_body(&node, &request).await?;
     let links = node.rights.links(signer).await?;
     let image_list_hashes = node.rights.link_lists(signer.user);
-    let is_editable = node.rights.are_links_editable();
     let base_url = node.link_place.address.clone();
-    json(&ShareLinkListResponse { address: base_url, links, lists: image_list_hashes, is_editable }, &request)
+    json(&ShareLinkListResponse { address: base_url, links, lists: image_list_hashes, is_editable: true }, &request)
 }
 
 /// Create a share link

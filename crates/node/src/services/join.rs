@@ -15,7 +15,6 @@ use image_cloud_base::config::secrets::{AdminToken, random_bytes};
 use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::platform::net;
 use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::invitation::{SECRET_BYTES, encode_secret};
 use image_cloud_base::protocol::join::{JoiningNode, RELEASE};
 use image_cloud_base::protocol::ledger::CommandCaller;
@@ -32,9 +31,6 @@ const RESERVATION_TTL_MS: u64 = 7 * 24 * 3_600_000;
 
 /// Timeout for connecting to a joining node's ports. It covers one lost packet.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// `Retry-After` value while a new cluster raises its version, in milliseconds.
-const VERSION_RETRY_AFTER_MS: u64 = 100;
 
 /// A statement that the ledger can record, together with an expiry time.
 #[derive(Clone, Copy)]
@@ -84,11 +80,6 @@ impl Node {
         token: &AdminToken,
         lifetime_ms: u64,
     ) -> Result<([u8; SECRET_BYTES], UnixMillis), ProblemDetails> {
-        if self.ledger.raft.cluster_version() < ClusterVersion::INVITATION_RECEIPTS {
-            let detail = "the cluster does not support join codes yet; hint: run `client upgrade finish`";
-            // A new cluster reaches this version shortly after it starts, so respond as if it were still starting.
-            return Err(ProblemDetails::new(ProblemCode::NoClusterId, detail).retry_after(VERSION_RETRY_AFTER_MS));
-        }
         let secret = random_bytes().map_err(|error| ProblemDetails::new(ProblemCode::Internal, error.to_string()))?;
         let until = UnixMillis(self.ledger.raft.cluster_time().0.saturating_add(lifetime_ms));
         let encoded_secret = encode_secret(&secret);

@@ -2,7 +2,6 @@
 //! reports the move to the leader, which verifies it and updates the membership.
 
 use image_cloud_base::id::MemberId;
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::membership::MemberAddresses;
 use serde::{Deserialize, Serialize};
 
@@ -27,10 +26,6 @@ impl MembershipService {
         let leader = raft.views().borrow().leader.ok_or("there is no coordinator")?;
         if leader == self.ledger.shared.node() {
             return self.record_move(report).await;
-        }
-        if raft.cluster_version() < ClusterVersion::ADDRESS_REPORTS {
-            // The leader may run a release that does not understand the report.
-            return Ok(false);
         }
         let request = serde_json::to_vec(&report).map_err(|error| error.to_string())?;
         let response = self.send_to_leader(leader, request, FORWARD_TIMEOUT).await;

@@ -67,7 +67,6 @@ use std::time::Duration;
 
 use actix::Addr;
 use image_cloud_base::id::{MemberId, NodeId};
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::membership::{
     HandshakeNodeStatus, MemberAddresses, MemberList, MemberRole, MemberStatus, MembershipChangeRequest,
     MembershipChangeResponse, cluster_size_warning, format_quorum_loss,
@@ -207,13 +206,8 @@ impl MembershipService {
         let timeout = change.request.catch_up_timeout() + FORWARD_TIMEOUT;
         let encoded = if change.if_membership.is_none() {
             serde_json::to_vec(&change.request)
-        } else if self.ledger.raft.cluster_version() >= ClusterVersion::MEMBERSHIP_PRECONDITIONS {
-            serde_json::to_vec(change)
         } else {
-            // The leader may not understand the precondition, so this node catches up and checks it.
-            self.ledger.read_barrier().await?;
-            check_precondition(change.if_membership, &self.ledger.raft.group().membership())?;
-            serde_json::to_vec(&change.request)
+            serde_json::to_vec(change)
         };
         let request_json = encoded.map_err(|error| outcome_unknown(error.to_string()))?;
         let response_json = self

@@ -15,7 +15,6 @@ use base64::prelude::BASE64_STANDARD;
 use futures::{StreamExt, TryStreamExt, stream};
 use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::blobs::FileHash;
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::inbox::InboxResponse;
 use image_cloud_base::protocol::ledger::{
     CommandCaller, LedgerCommandOutput, LedgerCommandResult, LedgerError, LedgerRequest, LedgerWriteCommand,
@@ -57,21 +56,12 @@ impl RightsService {
         self.submit_link_action(signer, action).await
     }
 
-    /// Creates or edits a share link. Fails like [`create_link`](Self::create_link), and also if the cluster version
-    /// is older than [`ClusterVersion::EDITABLE_LINKS`].
+    /// Creates or edits a share link. Fails like [`create_link`](Self::create_link).
     pub(crate) async fn put_link(
         &self,
         signer: AuthenticatedUser,
         PutShareLinkRequest { link, change }: PutShareLinkRequest,
     ) -> Result<InboxResponse, ProblemDetails> {
-        if !self.are_links_editable() {
-            // The upgrade may have just finished, so catch up with the leader and check again.
-            self.read_barrier().await?;
-        }
-        if !self.are_links_editable() {
-            let detail = "cannot edit share links until the upgrade is finished; hint: run `client upgrade finish`";
-            return Err(ProblemDetails::new(ProblemCode::Conflict, detail));
-        }
         if change.removed.len() > MAX_IMAGES_PER_EDITABLE_LINK {
             let detail = format!("cannot remove more than {MAX_IMAGES_PER_EDITABLE_LINK} images from a share link");
             return Err(ProblemDetails::new(ProblemCode::BadRequest, detail));
@@ -84,10 +74,6 @@ impl RightsService {
     /// Returns the storage quota per user. It is a setting of this node, so each command passes it to the ledger.
     fn user_quota_bytes(&self) -> u64 {
         self.blobs().most_user_bytes
-    }
-
-    pub(crate) fn are_links_editable(&self) -> bool {
-        self.ledger.raft.cluster_version() >= ClusterVersion::EDITABLE_LINKS
     }
 
     /// Checks what the ledger cannot: that the images belong to `owner`, and that their blobs exist.
@@ -145,10 +131,6 @@ impl RightsService {
         signer: AuthenticatedUser,
         action: ShareLinkAction,
     ) -> Result<InboxResponse, ProblemDetails> {
-        if self.ledger.raft.cluster_version() < ClusterVersion::BLOB_STORAGE {
-            let detail = "share links are unavailable until the upgrade is finished; hint: run `client upgrade finish`";
-            return Err(ProblemDetails::new(ProblemCode::Conflict, detail));
-        }
         let AuthenticatedUser { user, signed, id } = signer;
         let command = ShareLinkCommand { node: self.ledger.shared.node(), signed: Some(signed), action };
         let request = LedgerRequest::Link(Box::new(command));

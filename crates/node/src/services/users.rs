@@ -11,7 +11,6 @@ use std::collections::BTreeMap;
 
 use image_cloud_base::id::{RequestId, UserId};
 use image_cloud_base::identity::{self, ClusterKeyPair, SignedRequestFields};
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::ledger::{CommandCaller, LedgerError, LedgerRequest, LedgerWriteCommand};
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::sharing_api::{
@@ -159,19 +158,14 @@ impl RightsService {
         Ok(UserChangeResponse { commit, user })
     }
 
-    /// Allows a user who lost their keys to re-register the same name with new keys within a week. From cluster
-    /// version 9, the lost keys are revoked immediately.
+    /// Allows a user who lost their keys to re-register the same name with new keys within a week. The lost
+    /// keys are revoked immediately.
     ///
     /// # Errors
-    /// Fails if the user does not exist or the cluster upgrade is not finalized.
+    /// Fails if the user does not exist.
     pub async fn reset(&self, id: RequestId, user: UserId) -> Result<UserChangeResponse, ProblemDetails> {
-        // A node that has not caught up may know only an older cluster version.
+        // The week starts at the ledger's date, so that must be current.
         self.read_barrier().await?;
-        // Key resets were introduced in the same cluster version as blob storage.
-        if self.ledger.raft.cluster_version() < ClusterVersion::BLOB_STORAGE {
-            let detail = "not all nodes support this command yet; hint: run `client upgrade finish`";
-            return Err(ProblemDetails::new(ProblemCode::Conflict, detail));
-        }
         let until = UnixMillis(self.date().0.saturating_add(KEY_RESET_WINDOW_MS));
         let commit = self
             .submit_user_command(

@@ -123,15 +123,6 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
 
     /// Reads the next message, which may be at most `limit` bytes long. Returns `None` on EOF at a frame boundary.
     pub async fn message<T: DeserializeOwned>(&mut self, limit: usize) -> Result<Option<T>, PeerProtocolError> {
-        self.message_with(limit, codec::decode).await
-    }
-
-    /// Like [`FrameReader::message`], with a custom decoder.
-    pub(crate) async fn message_with<T>(
-        &mut self,
-        limit: usize,
-        decode: fn(&[u8]) -> Result<T, CodecError>,
-    ) -> Result<Option<T>, PeerProtocolError> {
         while self.buffer.len() < PREFIX_BYTES {
             let outcome = self.read_more(PREFIX_BYTES).await?;
             if outcome == ReadOutcome::EofBetweenFrames {
@@ -150,7 +141,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             // The buffer already holds the prefix, so `read_more` reports EOF as an error here.
             self.read_more(frame_end).await?;
         }
-        let message = decode(&self.buffer[PREFIX_BYTES..frame_end])?;
+        let message = codec::decode(&self.buffer[PREFIX_BYTES..frame_end])?;
         self.consume(frame_end);
         Ok(Some(message))
     }

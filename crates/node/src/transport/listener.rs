@@ -31,13 +31,10 @@ use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::codec::MAX_MESSAGE_BYTES;
 use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
-use image_cloud_base::protocol::extended_frame::{ExtendedFrame, LaterFrame};
-use image_cloud_base::protocol::heartbeat_acks::HeartbeatAcks;
-use image_cloud_base::protocol::load::LoadReport;
 use image_cloud_base::protocol::membership::{HandshakeNodeStatus, MemberAddresses};
 use image_cloud_base::protocol::peer_frame::{
-    self, HandshakeRejection, MAX_HANDSHAKE_BYTES, OpaqueBytes, PeerHandshakeRequest, PeerHandshakeResponse,
-    PeerTrafficClass, PeerWireFrame, VersionMismatchError,
+    self, HandshakeRejection, HeartbeatDetails, MAX_HANDSHAKE_BYTES, OpaqueBytes, PeerHandshakeRequest,
+    PeerHandshakeResponse, PeerTrafficClass, PeerWireFrame, VersionMismatchError,
 };
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
 use image_cloud_base::time::{self, MonotonicTime};
@@ -73,22 +70,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Handles messages from peers. Methods must not block.
 pub trait PeerMessageHandler: Send + Sync + 'static {
-    fn heartbeat(&self, heartbeat: Heartbeat);
-
-    /// Handles a heartbeat that includes a load report. By default, the report is ignored.
-    fn heartbeat_with_load(&self, heartbeat: Heartbeat, _report: LoadReport) {
-        self.heartbeat(heartbeat);
-    }
-
-    /// Handles a heartbeat that also includes acknowledgments. By default, they are ignored.
-    fn heartbeat_with_acks(&self, heartbeat: Heartbeat, report: LoadReport, _acks: HeartbeatAcks) {
-        self.heartbeat_with_load(heartbeat, report);
-    }
-
-    /// Handles a heartbeat after which the sender may be silent for `interval`. By default, the interval is ignored.
-    fn sparse_heartbeat(&self, heartbeat: Heartbeat, report: LoadReport, acks: HeartbeatAcks, _interval: Duration) {
-        self.heartbeat_with_acks(heartbeat, report, acks);
-    }
+    fn heartbeat(&self, heartbeat: Heartbeat, details: HeartbeatDetails);
 
     /// Called when `member` has opened a connection from `source`.
     fn connected(&self, _member: MemberId, _source: IpAddr) {}
@@ -468,7 +450,7 @@ impl<I: PeerMessageHandler> PeerListener<I> {
         loop {
             let has_capacity = running_requests.len() < MAX_CONCURRENT_REQUESTS;
             tokio::select! {
-                received = reader.message_with(MAX_MESSAGE_BYTES, ExtendedFrame::decode), if has_capacity => {
+                received = reader.message(MAX_MESSAGE_BYTES), if has_capacity => {
                     let Some(frame) = received? else { return Ok(()) };
                     match self.receive_frame(hello, opened_at, frame)? {
                         FrameOutcome::NoResponseNeeded => {}
@@ -512,7 +494,7 @@ impl<I: PeerMessageHandler> PeerListener<I> {
         &self,
         hello: &PeerHandshakeRequest,
         opened_at: Arrival,
-        frame: ExtendedFrame,
+        frame: PeerWireFrame,
     ) -> Result<FrameOutcome, ConnectionCloseReason> {
         let peer = hello.member.node;
         if self.gate.is_closed() || self.faults.is_inbound_cut(peer) {
@@ -526,10 +508,7 @@ impl<I: PeerMessageHandler> PeerListener<I> {
         // have completed it elsewhere by now, so executing it could apply it twice. Closing the connection is safe: if
         // the write is in fact recent, the follower or its client repeats it on a new connection.
         let has_paused_since_opened = self.peer_pauses.observe(peer).is_stale(opened_at);
-        if has_paused_since_opened
-            && let ExtendedFrame::Released(request) = &frame
-            && is_forwarded_request(hello.purpose, request)
-        {
+        if has_paused_since_opened && is_forwarded_request(hello.purpose, &frame) {
             return Ok(FrameOutcome::CloseConnection);
         }
 
@@ -543,35 +522,23 @@ impl<I: PeerMessageHandler> PeerListener<I> {
     fn dispatch(
         &self,
         hello: &PeerHandshakeRequest,
-        frame: ExtendedFrame,
+        frame: PeerWireFrame,
     ) -> Result<Option<InboundPeerRequest>, ConnectionCloseReason> {
         let purpose = hello.purpose;
-        // `Released` holds the frame types up to cluster version 10, and `Later` those that were added since.
-        let frame = match frame {
-            ExtendedFrame::Released(frame) => frame,
-            ExtendedFrame::Later(LaterFrame::Heartbeat(heartbeat, report, acks)) => {
-                check_heartbeat(hello, &heartbeat)?;
-                self.handler.heartbeat_with_acks(heartbeat, report, acks);
-                return Ok(None);
-            }
-            ExtendedFrame::Later(LaterFrame::SparseHeartbeat(heartbeat, report, acks, interval)) => {
-                check_heartbeat(hello, &heartbeat)?;
-                self.handler.sparse_heartbeat(heartbeat, report, acks, interval);
-                return Ok(None);
-            }
+        let deliver_heartbeat = |heartbeat, details| {
+            check_heartbeat(hello, &heartbeat)?;
+            self.handler.heartbeat(heartbeat, details);
+            Ok(None)
         };
-
         // Each type of frame is allowed only on a connection with the matching purpose.
         match frame {
-            PeerWireFrame::Heartbeat(heartbeat) => {
-                check_heartbeat(hello, &heartbeat)?;
-                self.handler.heartbeat(heartbeat);
-                Ok(None)
-            }
+            PeerWireFrame::Heartbeat(heartbeat) => deliver_heartbeat(heartbeat, HeartbeatDetails::default()),
             PeerWireFrame::HeartbeatWithLoad(heartbeat, report) => {
-                check_heartbeat(hello, &heartbeat)?;
-                self.handler.heartbeat_with_load(heartbeat, report);
-                Ok(None)
+                deliver_heartbeat(heartbeat, HeartbeatDetails { report: Some(report), ..HeartbeatDetails::default() })
+            }
+            PeerWireFrame::HeartbeatWithAcks(frame) => {
+                let (heartbeat, details) = frame.into_parts();
+                deliver_heartbeat(heartbeat, details)
             }
             PeerWireFrame::Election(message) if purpose == PeerTrafficClass::Control => {
                 self.handler.election(hello.member, message);
@@ -674,8 +641,7 @@ enum InboundPeerRequest {
 }
 
 /// Returns whether the frame expects a response.
-fn is_request(frame: &ExtendedFrame) -> bool {
-    let ExtendedFrame::Released(frame) = frame else { return false };
+fn is_request(frame: &PeerWireFrame) -> bool {
     matches!(
         frame,
         PeerWireFrame::Raft { .. }
@@ -687,7 +653,9 @@ fn is_request(frame: &ExtendedFrame) -> bool {
 
 fn frame_type(frame: &PeerWireFrame) -> &'static str {
     match frame {
-        PeerWireFrame::Heartbeat(_) | PeerWireFrame::HeartbeatWithLoad(..) => "heartbeat",
+        PeerWireFrame::Heartbeat(_) | PeerWireFrame::HeartbeatWithLoad(..) | PeerWireFrame::HeartbeatWithAcks(_) => {
+            "heartbeat"
+        }
         PeerWireFrame::Election(_) => "election message",
         PeerWireFrame::StateSync { .. } => "state sync",
         PeerWireFrame::StateSyncResponse { .. } => "state sync response",

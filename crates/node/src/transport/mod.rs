@@ -60,12 +60,11 @@ use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
-use image_cloud_base::protocol::extended_frame::{ExtendedFrame, LaterFrame};
 use image_cloud_base::protocol::heartbeat_acks::HeartbeatAcks;
 use image_cloud_base::protocol::load::LoadReport;
 use image_cloud_base::protocol::membership::{HandshakeNodeStatus, MemberAddresses};
 use image_cloud_base::protocol::peer_frame::{
-    HandshakeRejection, OpaqueBytes, PeerTrafficClass, PeerWireFrame, RaftConnectionKind,
+    HandshakeRejection, HeartbeatFrame, OpaqueBytes, PeerTrafficClass, PeerWireFrame, RaftConnectionKind,
 };
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
 use image_cloud_base::protocol::status::StaleData;
@@ -304,52 +303,33 @@ impl PeerPool {
         }
     }
 
-    /// Broadcasts a heartbeat, limited to about one per second while muted. A slow peer receives only the latest one.
-    pub fn heartbeat(&self, heartbeat: Heartbeat) {
-        self.broadcast_heartbeat(ExtendedFrame::Released(PeerWireFrame::Heartbeat(heartbeat)));
-    }
-
-    /// Like [`PeerPool::heartbeat`], with a load report. Requires [`ClusterVersion::LOAD_REPORTS`].
-    pub fn heartbeat_with_load(&self, heartbeat: Heartbeat, report: LoadReport) {
-        self.broadcast_heartbeat(ExtendedFrame::Released(PeerWireFrame::HeartbeatWithLoad(heartbeat, report)));
-    }
-
-    /// Like [`PeerPool::heartbeat_with_load`], with acknowledgments, and only to the peers in `plan`. Requires
-    /// [`ClusterVersion::HEARTBEAT_ACKS`].
-    pub(crate) fn heartbeat_with_acks(
-        &self,
-        heartbeat: Heartbeat,
-        report: LoadReport,
-        acks: HeartbeatAcks,
-        plan: &HeartbeatPlan,
-    ) {
-        // A sparse heartbeat is for a peer that gets heartbeats less often, and tells that peer the interval.
-        // Each of the two frames is encoded at most once, and only if a peer needs it.
-        let encode = |frame| encode_heartbeat(&ExtendedFrame::Later(frame));
-        let full = LazyCell::new(|| encode(LaterFrame::Heartbeat(heartbeat.clone(), report, acks.clone())));
-        let sparse = LazyCell::new(|| {
-            encode(LaterFrame::SparseHeartbeat(heartbeat.clone(), report, acks.clone(), plan.sparse_interval))
-        });
-        self.send_heartbeats(|peer| match plan.rate(peer)? {
-            HeartbeatRate::Full => full.clone(),
-            HeartbeatRate::Sparse => sparse.clone(),
-        });
-    }
-
-    fn broadcast_heartbeat(&self, heartbeat: ExtendedFrame) {
-        let frame = encode_heartbeat(&heartbeat);
-        self.send_heartbeats(|_| frame.clone());
-    }
-
-    /// Sends each peer the frame that `frame_for` returns for it, if any.
-    fn send_heartbeats(&self, frame_for: impl Fn(NodeId) -> Option<Bytes>) {
+    /// Sends a heartbeat to the peers in `plan`, limited to about one per second while muted. A slow peer receives only
+    /// the latest one.
+    pub fn heartbeat(&self, heartbeat: Heartbeat, report: LoadReport, acks: HeartbeatAcks, plan: &HeartbeatPlan) {
         let may_send = self.shared.throttle.lock().admit(time::now());
         if !may_send {
             return;
         }
+        // A sparse heartbeat is for a peer that gets heartbeats less often, and tells that peer the interval.
+        // Each of the two frames is encoded at most once, and only if a peer needs it.
+        let full =
+            LazyCell::new(|| encode_heartbeat(HeartbeatFrame::Heartbeat(heartbeat.clone(), report, acks.clone())));
+        let sparse = LazyCell::new(|| {
+            encode_heartbeat(HeartbeatFrame::SparseHeartbeat(
+                heartbeat.clone(),
+                report,
+                acks.clone(),
+                plan.sparse_interval,
+            ))
+        });
         for entry in self.shared.read_peers().connections.values() {
-            if let Some(frame) = frame_for(entry.peer.node) {
-                entry.heartbeat.send_replace(Some(frame));
+            let frame = match plan.rate(entry.peer.node) {
+                Some(HeartbeatRate::Full) => full.clone(),
+                Some(HeartbeatRate::Sparse) => sparse.clone(),
+                None => None,
+            };
+            if frame.is_some() {
+                entry.heartbeat.send_replace(frame);
             }
         }
     }
@@ -618,8 +598,8 @@ impl PeerPoolState {
     }
 }
 
-fn encode_heartbeat(heartbeat: &ExtendedFrame) -> Option<Bytes> {
-    framing::encode_frame(heartbeat).ok().map(Bytes::from)
+fn encode_heartbeat(frame: HeartbeatFrame) -> Option<Bytes> {
+    framing::encode_frame(&PeerWireFrame::HeartbeatWithAcks(frame)).ok().map(Bytes::from)
 }
 
 /// The destination of a message.

@@ -73,7 +73,7 @@ pub struct Workload {
     /// The time after which a client gives up on a job.
     pub deadline: f64,
     pub has_stall_timeout: bool,
-    /// The nodes' time limit for an upload (`http.upload_s`). `None` models nodes before 0.5.0, which do not report the
+    /// The nodes' time limit for an upload (`http.upload_s`). `None` models a proxy that strips the reports on the
     /// progress of uploads.
     pub upload_limit: Option<f64>,
 }

@@ -6,10 +6,10 @@
 
 use std::time::Duration;
 
+use image_cloud_base::protocol::peer_frame::HeartbeatDetails;
 use image_cloud_base::protocol::peer_frame::PeerTrafficClass;
 use image_cloud_core::heartbeat_filter::{HeartbeatFilter, HeartbeatRate};
 use image_cloud_node::actor::executor;
-use image_cloud_node::actor::node_core::HeartbeatDetails;
 use image_cloud_node::actor::outgoing_heartbeat::{HeartbeatInputs, OutgoingHeartbeat, next_heartbeat};
 use openraft::AsyncRuntime;
 
@@ -46,15 +46,12 @@ impl SimCluster {
     ) -> Option<OutgoingHeartbeat> {
         let (workers, sample) = self.refresh_load(index);
         let (group, _) = self.world.running_group(index)?;
-        let applied_version = group.machine().applied().state.cluster_version();
-        let version = self.initial_version.max(applied_version);
         let now_micros = now().0;
         let disk_wait = self.world.disk(index).pending_sync_time();
         let inputs = self.inspect(index, |core| HeartbeatInputs {
             member: group.me(),
             unix_ms: now_micros / 1000,
             sequence,
-            version,
             view: executor::leadership_view(core),
             workers,
             sample,
@@ -86,7 +83,7 @@ impl SimCluster {
                 let is_delivered = cluster.deliver(sender, to, PeerTrafficClass::Heartbeat, body).await;
                 if is_delivered {
                     cluster.nodes.lock().unwrap()[to].peer_states.insert(sender, heartbeat.state);
-                    let details = HeartbeatDetails { report, acks, sparse_interval };
+                    let details = HeartbeatDetails { report: Some(report), acks: Some(acks), sparse_interval };
                     cluster.drive(to, |core| core.on_detailed_heartbeat(now(), heartbeat, details));
                 }
             });

@@ -78,7 +78,7 @@ impl SimCluster {
     }
 
     /// Makes the leader remove several voters at once, in the background. This exercises Raft's joint
-    /// configuration, which leaders before release 0.6.0 use for every change.
+    /// configuration, which the logs of releases before 0.6.0 contain for every change.
     pub(crate) fn remove_jointly(&self, indexes: &[usize]) {
         let leaving = indexes.iter().map(|index| self.world.member(*index)).collect();
         if let Some((group, _)) = self.world.leader().and_then(|(leader, _)| self.world.running_group(leader)) {

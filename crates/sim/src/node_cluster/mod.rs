@@ -21,7 +21,6 @@ use std::time::Duration;
 
 use crate::runtime::SimRuntime;
 use image_cloud_base::id::{MemberId, NodeId, NodeLoad};
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::election::{CampaignKind, ElectionResult};
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_core::election::{BootstrapMode, ElectionSettings};
@@ -59,8 +58,6 @@ pub struct SimCluster {
     records_elections: bool,
     /// The clients and the job queues, if the run has jobs. To hold both locks, take this one before `nodes`.
     pub(crate) jobs: Arc<Mutex<Option<FaultyJobs>>>,
-    /// A node uses this version until it has applied an upgrade to a higher one.
-    pub(crate) initial_version: ClusterVersion,
 }
 
 #[derive(Default)]
@@ -112,7 +109,6 @@ impl SimCluster {
             all_leaderships: Arc::default(),
             jobs: Arc::default(),
             records_elections: true,
-            initial_version: ClusterVersion::NEWEST,
         }
     }
 

@@ -70,7 +70,7 @@ pub(super) struct Scenario {
     pub uses_raft_strategy: bool,
     /// Whether the waits before and between leadership transfers are short enough for transfers to happen in the run.
     pub transfers_quickly: bool,
-    /// Whether the cluster starts at version 10, and finishes its upgrade amid the faults.
+    /// Whether leaders raise the cluster version amid the faults.
     pub is_upgrading: bool,
     /// Number of steps, each of which may start or end one fault.
     pub steps: u32,

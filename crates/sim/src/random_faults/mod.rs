@@ -13,7 +13,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::runtime::SimRuntime;
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::election::ElectionEffect;
@@ -202,7 +201,7 @@ impl Run {
         self.start_workload().await?;
         self.inject_faults().await?;
 
-        if checks_liveness && self.has_heartbeat_acks() {
+        if checks_liveness {
             self.stats.has_majority = self.check_one_majority().await?;
         }
         // Lost disks can leave no majority at all.
@@ -241,9 +240,6 @@ impl Run {
         self.traced_until = now();
         if self.scenario.uses_raft_strategy {
             self.execute("strategy raft").await;
-        }
-        if self.scenario.is_upgrading {
-            self.execute("version 10").await;
         }
         if self.scenario.transfers_quickly {
             self.execute("hold 300ms cooldown 250ms").await;
@@ -292,19 +288,6 @@ impl Run {
             self.execute(&command).await;
         }
         Ok(())
-    }
-
-    /// Whether every node acknowledges heartbeats. An upgrading cluster starts at version 10, which does not. Such a
-    /// cluster may stall in a partial partition, so a healed majority cannot be required to make progress.
-    fn has_heartbeat_acks(&self) -> bool {
-        if !self.scenario.is_upgrading {
-            return true;
-        }
-        let mut nodes = self.world.slots().filter(|index| self.nodes.cluster.should_run(*index));
-        nodes.all(|index| {
-            let Some((group, _)) = self.world.running_group(index) else { return false };
-            group.machine().applied().state.cluster_version() >= ClusterVersion::HEARTBEAT_ACKS
-        })
     }
 
     /// Whether the node is running and satisfies the condition.

@@ -67,7 +67,6 @@ impl ScriptedNodes {
                     settings.broken = disabled_rules;
                 });
             }
-            ["version", number] => cluster.initial_version = ClusterVersion(number.parse().unwrap()),
             ["strategy", name] => cluster.configure(|settings| settings.strategy = parse_strategy(name)),
             ["hold", hold, "cooldown", cooldown] => cluster.configure(|settings| {
                 settings.hand_over_hold = parse_duration(hold);

@@ -77,7 +77,7 @@ async fn back_up(cluster: &Cluster) -> Result<BackupArchiveSummary, ClientError>
 #[tokio::test]
 async fn failed_backup_names_the_node_and_the_cause() {
     for (bytes, cause) in [
-        (response(200, &[], b""), "cannot back up images"),
+        (response(200, &[], b""), "lacks the header"),
         (response(200, &[(route::BLOB_COUNT, 2)], &encode_blob_ref(blob("ab"))), "the blob list is truncated"),
         (response(200, &[(route::BLOB_COUNT, 0)], b"text"), "not a backup file"),
         // The node also sends this response in place of the blob.

@@ -157,9 +157,9 @@ impl ClientCore {
     pub(super) fn renew_reports(&mut self, now: MonotonicTime, call: &Call) {
         for index in 0..self.nodes.all.len() {
             let node = &self.nodes[index];
-            // An active node has responded. If it still has no report, it runs an older release that never sends one.
-            let runs_older_release = node.report.is_active && node.reported_at.is_none();
-            if node.is_listed && !runs_older_release && !self.has_fresh_report(now, index) {
+            // An active node has responded. If it still has no report, a proxy strips the header.
+            let never_reports = node.report.is_active && node.reported_at.is_none();
+            if node.is_listed && !never_reports && !self.has_fresh_report(now, index) {
                 self.request_report(now, call, index);
             }
         }

@@ -155,7 +155,7 @@ impl ClientCore {
             return unlimited(self.overdue_status(now, attempt));
         }
 
-        // A node of an older release sends no reports, so there is nothing to estimate from.
+        // Without a report, there is nothing to estimate from.
         let has_report = self.nodes[attempt.node].reported_at.is_some();
         let assessment = if has_report
             && let Some(size) = job_size

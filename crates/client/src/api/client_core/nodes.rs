@@ -36,7 +36,7 @@ pub(super) struct Node {
     pub link: Link,
     /// The node's load and speed, as it last reported them.
     pub report: NodeReport,
-    /// When `report` arrived. It stays `None` for a node before 0.4.0, whose `report` is derived from its load.
+    /// When `report` arrived. It stays `None` if a proxy strips the header. `report` is then derived from the load.
     pub reported_at: Option<MonotonicTime>,
     /// This client's jobs at the node, by the IDs of their attempts.
     pub open_jobs: BTreeMap<u64, JobWork>,

@@ -4,11 +4,11 @@
 //! that it admits has *room*.
 //!
 //! Progress is what has arrived: a node reports the received bytes of uploads in its probe responses, and the client
-//! counts those of downloads. This one measure feeds the [`Window`], and each node's health and link. Nodes before
-//! 0.5.0 report nothing, so an upload to them counts when its response begins.
+//! counts those of downloads. This one measure feeds the [`Window`], and each node's health and link. A proxy may
+//! strip the reports, which travel in headers. An upload then counts when its response begins.
 //!
 //! A *probe* is a small request that checks whether a node responds, and its *report* lists the received bytes. A
-//! transfer *moves* when bytes arrive, and *stalls* when none do. An *older node* is one that sends no reports.
+//! transfer *moves* when bytes arrive, and *stalls* when none do.
 
 #[cfg(test)]
 mod tests;
@@ -63,7 +63,7 @@ pub(super) struct Transfers {
     /// The age at which the nodes close a connection (their `http.connection_s` setting).
     pub connection_limit: Option<Duration>,
     /// Whether a node has responded to a probe without a report.
-    has_older_node: bool,
+    lacks_reports: bool,
     /// The uploads that wait for room, sorted by [`Demand::order`] and then by ID.
     waiting: BTreeMap<(Option<MonotonicTime>, ExchangeId), Demand>,
     /// All transfers, including the waiting ones.
@@ -88,7 +88,7 @@ impl Transfers {
         Transfers {
             window: Window::new(settings.request_deadline),
             connection_limit: None,
-            has_older_node: false,
+            lacks_reports: false,
             waiting: BTreeMap::new(),
             open: BTreeMap::new(),
             queried: BTreeMap::new(),
@@ -116,8 +116,8 @@ impl Transfers {
             Phase::Waiting => self.link_progressed_at,
             // The time that the node is allowed for processing is not a stall either.
             Phase::AtNode => now.min(transfer.progressed_at + transfer.processing_time),
-            // An older node does not report progress, so it may already be processing the upload.
-            Phase::Uploading if self.has_older_node => {
+            // Without reports, the node may already be processing the upload.
+            Phase::Uploading if self.lacks_reports => {
                 let last_seen_at = transfer.progressed_at.max(transfer.started_at);
                 now.min(last_seen_at + transfer.processing_time)
             }
@@ -125,9 +125,9 @@ impl Transfers {
         }
     }
 
-    /// Whether the client can see the transfer's progress. An older release does not report on uploads.
+    /// Whether the client can see the transfer's progress. For an upload, that takes reports.
     pub fn is_progress_visible(&self, transfer: &Transfer) -> bool {
-        transfer.phase != Phase::Uploading || !self.has_older_node
+        transfer.phase != Phase::Uploading || !self.lacks_reports
     }
 
     /// Whether the transfer is known to wait for the network, and not for its node.
@@ -370,7 +370,7 @@ impl Transfers {
         let ids = self.queried.remove(&node).unwrap_or_default();
         let was_report_requested = !ids.is_empty();
         if was_report_requested && report.is_none() {
-            self.has_older_node = true;
+            self.lacks_reports = true;
         }
         let UploadReport { received: received_per_upload, limits } = report.unwrap_or_default();
         if let Some(limits) = limits {
@@ -490,10 +490,10 @@ impl Transfers {
 
     /// The time without progress after which a transfer loses its room.
     fn room_timeout(&self) -> Duration {
-        if self.has_older_node
+        if self.lacks_reports
             && let Some(rate) = self.window.up.rate()
         {
-            // An older node shows no progress until the upload ends, so allow twice the time that the backlog needs.
+            // Without reports, an upload shows no progress until it ends, so allow twice the time that the backlog needs.
             return STALL_TIMEOUT + seconds(2.0 * self.window.up.backlog as f64 / rate);
         }
         STALL_TIMEOUT

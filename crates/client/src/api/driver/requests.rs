@@ -110,7 +110,7 @@ pub(super) async fn probe(pool: Arc<ConnectionPool>, Probe { url, uploads, timeo
     ClientInput::Probed(url, result)
 }
 
-/// Reads the node's load report from the headers of a response. A node before 0.4.0 sends none.
+/// Reads the node's load report from the headers of a response. A proxy may have stripped it.
 pub(crate) fn parse_node_report(headers: &HeaderMap) -> Option<NodeReport> {
     serde_json::from_slice(headers.get(route::NODE_REPORT)?.as_bytes()).ok()
 }

@@ -118,7 +118,7 @@ impl UserSession {
         if does_nothing && let Some(selector) = edit.remove.first() {
             return Err(context.not_in_album(selector));
         }
-        context.validate_links(edit, &removals.changes).await?;
+        context.validate_links(edit).await?;
 
         for difference in differences {
             sharer.warn(ShareWarning::AlbumDiffered { difference });
@@ -234,21 +234,10 @@ impl AlbumContext<'_> {
         ShareError::NotInAlbum { selector: selector.to_owned(), album: self.record.album.name.clone() }
     }
 
-    /// Checks that the cluster supports the requested links and changes to links, without reading an image list.
-    async fn validate_links(&self, edit: &AlbumEdit, removals: &Changes) -> Result<(), ShareError> {
+    /// Checks the requested links by drafting each one. The drafts are discarded.
+    async fn validate_links(&self, edit: &AlbumEdit) -> Result<(), ShareError> {
         for recipient in &edit.links {
-            // Drafting a link validates the request and yields what the cluster supports. The draft is discarded.
-            let limits = self.sharer.draft_link(recipient).await?.editor.limits();
-            let mut remaining_links = self.links.iter().filter(|link| !removals.remove_links.contains(&link.id));
-            let Some(link) = remaining_links.find(|link| has_name(link, &fold_name(&recipient.name))) else { continue };
-            let has_view_limit = self.record.state.links.get(&link.id).is_some_and(|state| state.views.is_some());
-            let wants_view_limit = recipient.views.is_some();
-            // Both checks test for the same cluster feature and differ only in their message, so one is enough.
-            if edit.links_expire_in.is_some() {
-                limits.check_can_change_expiry()?;
-            } else if has_view_limit != wants_view_limit {
-                limits.check_can_switch_views()?;
-            }
+            self.sharer.draft_link(recipient).await?;
         }
         Ok(())
     }

@@ -279,7 +279,7 @@ impl<'a> AlbumContext<'a> {
         if self.record.album.readers.is_empty() && self.links.is_empty() {
             return Ok(());
         }
-        // Older nodes do not report lost images, so a failed request counts as an empty list.
+        // An edit may revoke access, so it must not fail for this. The next edit repairs what this one misses.
         let shares = session.cluster.lost_shares(session.signer()).await.unwrap_or_default().shares;
         let mut lost_offer_numbers = BTreeSet::new();
         for share in shares {

@@ -165,11 +165,7 @@ impl<'a> Sharer<'a> {
     ) -> Result<SharedLink, ShareError> {
         let image_count = editor.images().len();
         let is_new = editor.is_new();
-        let committed = editor.commit().await?;
-        let link = committed.link;
-        if committed.is_list_outdated {
-            warnings.push(ShareWarning::LinkListOutdated { link: link.number });
-        }
+        let link = editor.commit().await?.link;
         if is_new && !link.is_public {
             warnings.push(ShareWarning::LinkNotPublic);
         }

@@ -136,7 +136,7 @@ pub enum ShareWarning {
     LinkImage(LinkImageWarning),
     /// The nodes have no public address for links.
     LinkNotPublic,
-    /// An outdated node rejected the new image list of a link.
+    /// Never reported.
     LinkListOutdated { link: u64 },
     /// A recipient keeps the images that were also shared with them outside the album.
     DirectShareKept { user: String, images: usize },
@@ -199,11 +199,7 @@ impl fmt::Display for ShareWarning {
                 "this link works only on the machine running the node; hint: run `cloud-node up --link-address \
                  URL` there, or set links.address (see docs/links.md)",
             ),
-            ShareWarning::LinkListOutdated { link } => write!(
-                formatter,
-                "link {link} keeps its previous title, previews and image names, but removed images no longer open; \
-                 hint: run `client upgrade` to check for outdated nodes, then edit the album again"
-            ),
+            ShareWarning::LinkListOutdated { link } => write!(formatter, "link {link} keeps its previous image list"),
             ShareWarning::DirectShareKept { user, images } => write!(
                 formatter,
                 "{user} can still view {} that you also shared directly; hint: run `client revoke IMAGE {user}` to \

@@ -312,12 +312,8 @@ fn estimate_metrics(overview: &ClusterOverview, nodes: &[NodeObservation]) -> Li
 }
 
 fn jobs_in_flight(status: &NodeStatus) -> f64 {
-    // A node's load is its jobs per worker, plus other parts such as CPU starvation. Releases before 0.3.0 report only
-    // the total, which then serves as an approximation.
-    let job_load = match status.load_parts {
-        Some(parts) => parts.jobs,
-        None => status.load,
-    };
+    // A node's load is its jobs per worker, plus other parts such as CPU starvation.
+    let job_load = status.load_parts.unwrap_or_default().jobs;
     load_formula::jobs_for_load(f64::from(job_load), status.workers)
 }
 

@@ -289,7 +289,7 @@ impl World {
             ..IDLE_STATUS.clone()
         };
         let clock = at.saturating_add_signed(self.skews[usize::from(node) - 1]);
-        ClockedStatus { status, clock: Some(clock..=clock), counters: None, settings: None }
+        ClockedStatus { status, clock: Some(clock), counters: None, settings: None }
     }
 
     /// Polls the nodes and sends requests as the demo does, and returns what it would record.

@@ -6,9 +6,8 @@ use std::time::Duration;
 use image_cloud_base::completion_time::{ExplainedChoice, JobSize};
 use image_cloud_base::id::NodeLoad;
 use image_cloud_base::protocol::election::Heartbeat;
-use image_cloud_base::protocol::heartbeat_acks::HeartbeatAcks;
 use image_cloud_base::protocol::job::{EncryptionRequest, EncryptionResponse};
-use image_cloud_base::protocol::load::LoadReport;
+use image_cloud_base::protocol::peer_frame::HeartbeatDetails;
 use image_cloud_base::protocol::placement::PlacementHints;
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::MonotonicTime;
@@ -31,15 +30,6 @@ pub struct RaftTimings {
     /// On a leader, the age of the latest message that a quorum has acknowledged.
     pub(crate) quorum_ack_age: Option<Duration>,
     pub(crate) round_trip: Duration,
-}
-
-/// What later cluster versions add to a heartbeat.
-#[derive(Clone, Debug, Default)]
-pub struct HeartbeatDetails {
-    pub report: Option<LoadReport>,
-    pub acks: Option<HeartbeatAcks>,
-    /// The time until the next heartbeat, if the peer sends them at a reduced rate.
-    pub sparse_interval: Option<Duration>,
 }
 
 /// A node's response to one announced job.

@@ -4,6 +4,7 @@ use image_cloud_base::completion_time::JobSize;
 use image_cloud_base::id::{Incarnation, LogPosition};
 use image_cloud_base::protocol::election::{ElectionCause, ElectionRoundId};
 use image_cloud_base::protocol::load::{JobWork, ServiceTime};
+use image_cloud_base::protocol::peer_frame::HeartbeatDetails;
 use image_cloud_base::protocol::placement::PlacementHints;
 use image_cloud_base::protocol::state_sync::PlacementLoadEntry;
 use image_cloud_base::protocol::status::ElectedCoordinator;

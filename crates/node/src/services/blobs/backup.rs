@@ -11,7 +11,6 @@ use std::path::{Path, PathBuf};
 use image_cloud_base::fs::create_private_directory;
 use image_cloud_base::id::ClusterId;
 use image_cloud_base::protocol::blobs::BlobRef;
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_core::blob_lifecycle::CopyLocation;
 
 use super::layout::{BlobDirectory, OWNER_FILE, ignore_not_found};
@@ -106,20 +105,12 @@ impl BlobDirectoryContents {
 pub(crate) fn claim_blob_directory(
     root: &Path,
     cluster: ClusterId,
-    version: ClusterVersion,
     referenced: &BTreeSet<BlobRef>,
 ) -> io::Result<PathBuf> {
     let store = store_at(root);
     // Resolving also makes `cluster` the owner of the root, if the root can be claimed.
     let resolved = BlobDirectory::resolve_or_claim(&store, cluster, || referenced.clone())?;
-    // While the cluster can be downgraded to a release without subdirectories, its blobs must go into the root.
-    let chosen = if version < ClusterVersion::BLOB_SUBDIRECTORIES {
-        BlobDirectory::unowned(&store)
-    } else if resolved.is_owned {
-        resolved
-    } else {
-        BlobDirectory::subdirectory(&store, cluster)
-    };
+    let chosen = if resolved.is_owned { resolved } else { BlobDirectory::subdirectory(&store, cluster) };
     create_private_directory(&chosen.store.directory)?;
     Ok(chosen.store.directory)
 }
@@ -148,11 +139,10 @@ mod tests {
         let temporary = tempfile::tempdir().unwrap();
         let root = temporary.path().join("kept");
         assert!(BlobDirectoryContents::read(temporary.path()).is_err());
-        let claim = |cluster, version| claim_blob_directory(&root, cluster, version, &BTreeSet::new()).unwrap();
+        let claim = |cluster| claim_blob_directory(&root, cluster, &BTreeSet::new()).unwrap();
         let subdirectory = root.join(format!("cluster-{NEW}"));
-        assert_eq!(claim(OLD, ClusterVersion::BLOB_SUBDIRECTORIES), root);
-        assert_eq!(claim(NEW, ClusterVersion::BLOB_STORAGE), root);
-        assert_eq!(claim(NEW, ClusterVersion::BLOB_SUBDIRECTORIES), subdirectory);
+        assert_eq!(claim(OLD), root);
+        assert_eq!(claim(NEW), subdirectory);
         assert_eq!(BlobDirectoryContents::read(&root).unwrap().cluster, OLD);
         assert_eq!(BlobDirectoryContents::read(&subdirectory).unwrap().cluster, NEW);
     }

@@ -1,13 +1,11 @@
 //! Cluster key synchronization: each node regularly merges the key rings of its peers into its own, and does so
 //! immediately if a request needs a key that it lacks.
 //!
-//! A key ring holds the current key, the old keys that still decrypt images, and the IDs of retired keys. Before
-//! [`ClusterVersion::MERGED_KEY_RINGS`], a node replaces its ring with the one that it receives instead of merging.
+//! A key ring holds the current key, the old keys that still decrypt images, and the IDs of retired keys.
 //!
 //! The requests are [`BlobRequest`] variants in the released wire format, so the loop runs on [`BlobService`].
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -15,7 +13,6 @@ use futures::stream::FuturesUnordered;
 use image_cloud_base::config::secrets::{CLUSTER_KEY_FILE, ClusterKeyRing, SecretsError, key_ring, read_cluster_keys};
 use image_cloud_base::id::{KeyId, MemberId, NodeId};
 use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::status::{NodeHealthWarning, ResourceWarningKind};
@@ -68,9 +65,6 @@ impl BlobService {
     pub async fn run_key_sync_loop(&self) {
         loop {
             sleep(KEY_POLL_INTERVAL).await;
-            if self.ledger.raft.cluster_version() < ClusterVersion::BLOB_STORAGE {
-                continue;
-            }
             for peer in self.other_voters() {
                 self.merge_keys_of(peer).await;
             }
@@ -83,9 +77,6 @@ impl BlobService {
     /// # Errors
     /// Returns a retryable error if another voter may have the key.
     pub(crate) async fn fetch_missing_key(&self, has_key: impl Fn(&KeyRing) -> bool) -> Result<(), ProblemDetails> {
-        if self.ledger.raft.cluster_version() < ClusterVersion::BLOB_STORAGE {
-            return Ok(());
-        }
         let fetch = async {
             // Anyone can send requests with made-up key IDs. To keep them from flooding the peers, only one request at
             // a time may ask.
@@ -125,11 +116,7 @@ impl BlobService {
         let Ok(key_before_merge) = spawn_blocking(move || keys.current().id()).await else { return false };
         let request = BlobRequest::Keys { current: key_before_merge };
         let Ok(response) = self.links.blob_request(member, request, KEY_REQUEST_TIMEOUT).await else { return false };
-        let BlobResponse::Keys { current, old } = response else {
-            // The peer sent no ring. Before `MERGED_KEY_RINGS`, that means that it has nothing newer, which is a
-            // success. From that version on, a peer always sends its ring unless it fails.
-            return self.ledger.raft.cluster_version() < ClusterVersion::MERGED_KEY_RINGS;
-        };
+        let BlobResponse::Keys { current, old } = response else { return false };
         let keys = self.keys.clone();
         let Ok(adopted) = spawn_blocking(move || keys.adopt(&current, &old)).await else { return false };
         let node = self.ledger.shared.node();
@@ -182,11 +169,10 @@ impl BlobService {
     pub(super) async fn share_keys(&self, peer: NodeId, peer_key: KeyId) -> BlobResponse {
         let keys = self.keys.clone();
         let node = self.ledger.shared.node();
-        let can_peer_merge = self.ledger.raft.cluster_version() >= ClusterVersion::MERGED_KEY_RINGS;
         let comparison = spawn_blocking(move || {
             let ring = read_cluster_keys(&keys.directory().join(CLUSTER_KEY_FILE))?;
-            let files = export_for(keys.directory(), &ring, peer_key, can_peer_merge)?;
-            let warning = describe_missing_key(&ring, node, peer, peer_key, can_peer_merge);
+            let files = key_ring::export(keys.directory())?;
+            let warning = describe_missing_key(&ring, node, peer, peer_key);
             Ok::<_, SecretsError>((files, warning))
         });
         let Ok(read_result) = comparison.await else { return BlobResponse::Missing };
@@ -195,10 +181,8 @@ impl BlobService {
             Some(text) => self.raise_key_warning(peer, Evidence::Request, text),
             None => self.clear_key_warning(peer, Evidence::Request),
         }
-        match files {
-            Some((current, old)) => BlobResponse::Keys { current, old },
-            None => BlobResponse::Missing,
-        }
+        let (current, old) = files;
+        BlobResponse::Keys { current, old }
     }
 
     /// Returns a warning for each reachable peer that lacks this node's current key, or has a key that this node lacks.
@@ -209,53 +193,17 @@ impl BlobService {
     }
 }
 
-/// Returns the contents of the files with the current key and the old keys, if it is safe to send them to the peer.
-///
-/// A peer that does not merge replaces its ring, so it must only get a ring that contains all of its keys. Once this
-/// node has retired a key, its ring may lack one that the peer still has.
-fn export_for(
-    directory: &Path,
-    ring: &ClusterKeyRing,
-    peer_key: KeyId,
-    can_peer_merge: bool,
-) -> Result<Option<(String, String)>, SecretsError> {
-    let is_superset = ring.retired.is_empty() && ring.old.iter().any(|key| key.id() == peer_key);
-    if can_peer_merge || is_superset { Ok(Some(key_ring::export(directory)?)) } else { Ok(None) }
-}
-
-/// Returns a warning if `node`, which has `ring`, lacks the peer's current key, or cannot send its own current key to
-/// the peer.
-fn describe_missing_key(
-    ring: &ClusterKeyRing,
-    node: NodeId,
-    peer: NodeId,
-    peer_key: KeyId,
-    can_peer_merge: bool,
-) -> Option<String> {
-    if peer_key == ring.current.id() {
+/// Returns a warning if `node`, which has `ring`, lacks the peer's current key. The reverse needs no warning: the peer
+/// receives the ring, and either stores it or reports the failure itself.
+fn describe_missing_key(ring: &ClusterKeyRing, node: NodeId, peer: NodeId, peer_key: KeyId) -> Option<String> {
+    let is_usable = ring.current.id() == peer_key || ring.old.iter().any(|key| key.id() == peer_key);
+    if is_usable || ring.retired.contains(&peer_key) {
         return None;
     }
-    let is_peer_behind = ring.old.iter().any(|key| key.id() == peer_key) || ring.retired.contains(&peer_key);
-    if !is_peer_behind {
-        // The peer's key is not in `ring`, so it is `node` that lacks a key.
-        return Some(missing_key_text(node, peer_key, peer, can_peer_merge));
-    }
-    // The peer lacks the current key. No warning is needed if `export_for` sends it the ring, because the peer then
-    // either stores the key or reports the failure itself.
-    let peer_receives_ring = can_peer_merge || ring.retired.is_empty();
-    if peer_receives_ring {
-        return None;
-    }
-    Some(missing_key_text(peer, ring.current.id(), node, can_peer_merge))
-}
-
-fn missing_key_text(lacking: NodeId, key: KeyId, holder: NodeId, can_peer_merge: bool) -> String {
-    let remedy = if can_peer_merge {
-        format!("if this lasts, read the log of node {lacking}")
-    } else {
-        "upgrade the remaining nodes and run `client upgrade finish`, so that they merge their keys".to_owned()
-    };
-    format!("node {lacking} lacks cluster key {key}, with which node {holder} encrypts images; hint: {remedy}")
+    Some(format!(
+        "node {node} lacks cluster key {peer_key}, with which node {peer} encrypts images; hint: if this lasts, read \
+         the log of node {node}"
+    ))
 }
 
 #[cfg(test)]
@@ -265,35 +213,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn node_that_replaces_its_ring_gets_only_a_superset_and_missing_keys_are_reported() {
+    fn only_an_unknown_key_of_a_peer_is_reported() {
         let root = tempfile::tempdir().unwrap();
         let directory = root.path().join("cluster");
-        let (first, unknown) = (load_or_create(&directory, NodeId(1)).unwrap().cluster_key.id(), KeyId([7; 8]));
-        // Whether the ring is sent, and who lacks a key.
-        let respond = |peer_key, can_peer_merge| {
-            let ring = read_cluster_keys(&directory.join(CLUSTER_KEY_FILE)).unwrap();
-            let missing = describe_missing_key(&ring, NodeId(1), NodeId(2), peer_key, can_peer_merge);
-            let is_sent = export_for(&directory, &ring, peer_key, can_peer_merge).unwrap().is_some();
-            (is_sent, missing.map(|text| text[..6].to_owned()))
-        };
-        assert_eq!([respond(first, false), respond(first, true)], [(false, None), (true, None)]);
-        let second = key_ring::rotate(&directory).unwrap();
-        assert_eq!(respond(first, false), (true, None));
-        assert_eq!(respond(unknown, false), (false, Some("node 1".to_owned())));
-        assert_eq!(respond(unknown, true), (true, Some("node 1".to_owned())));
+        let retired = load_or_create(&directory, NodeId(1)).unwrap().cluster_key.id();
+        let [old, current] = [(); 2].map(|()| key_ring::rotate(&directory).unwrap());
+        key_ring::retire(&directory, retired).unwrap();
+        let ring = read_cluster_keys(&directory.join(CLUSTER_KEY_FILE)).unwrap();
+        let describe = |peer_key| describe_missing_key(&ring, NodeId(2), NodeId(5), peer_key);
+        assert_eq!([retired, old, current].map(describe), [None, None, None]);
 
-        key_ring::rotate(&directory).unwrap();
-        key_ring::retire(&directory, first).unwrap();
-        assert_eq!(respond(second, false), (false, Some("node 2".to_owned())));
-        assert_eq!(respond(second, true), (true, None));
-        assert_eq!(respond(first, true), (true, None), "a peer whose key is retired here should get the ring");
-    }
-
-    #[test]
-    fn missing_key_hint_points_to_the_node_that_lacks_the_key() {
-        let key = KeyId([7; 8]);
-        let text = missing_key_text(NodeId(2), key, NodeId(5), true);
-        assert!(text.starts_with(&format!("node 2 lacks cluster key {key}, with which node 5 ")), "{text}");
+        let unknown = KeyId([7; 8]);
+        let text = describe(unknown).unwrap();
+        assert!(text.starts_with(&format!("node 2 lacks cluster key {unknown}, with which node 5 ")), "{text}");
         assert!(text.ends_with("the log of node 2"), "{text}");
     }
 }

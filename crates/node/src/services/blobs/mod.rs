@@ -57,7 +57,6 @@ pub use self::writer::BlobWriter;
 
 use image_cloud_base::id::{MemberId, NodeId, UserId};
 use image_cloud_base::protocol::blobs::{BlobRef, BlobRequest, BlobResponse};
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::membership::majority;
 use image_cloud_base::protocol::peer_frame::max_transfer_time;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
@@ -172,17 +171,15 @@ impl BlobService {
 
     /// Whether blob storage is enabled. A storage quota of zero disables it.
     pub fn is_enabled(&self) -> bool {
-        self.ledger.raft.cluster_version() >= ClusterVersion::BLOB_STORAGE && self.most_user_bytes > 0
+        self.most_user_bytes > 0
     }
 
-    /// Fails if blob storage is disabled. Must be called before sending or proposing any blob message, because older
-    /// nodes cannot decode them.
+    /// Fails if blob storage is disabled.
     fn check_enabled(&self) -> Result<(), ProblemDetails> {
         if self.is_enabled() {
             return Ok(());
         }
-        let detail = "image storage is disabled on this cluster; hint: run `client upgrade finish`, \
-             or set limits.kept_user_mib";
+        let detail = "image storage is disabled on this cluster; hint: set limits.kept_user_mib";
         Err(ProblemDetails::new(ProblemCode::Conflict, detail))
     }
 

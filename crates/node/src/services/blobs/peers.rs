@@ -12,7 +12,6 @@ use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 use image_cloud_base::id::MemberId;
 use image_cloud_base::protocol::blobs::{BlobChunk, BlobRef, BlobRequest, BlobResponse, CHUNK_BYTES, MAX_BATCH_BLOBS};
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use tokio::sync::Semaphore;
 
 use super::BlobService;
@@ -36,8 +35,6 @@ pub(super) struct BlobSource {
     pub member: MemberId,
     peers: PeerPool,
     timeout: Duration,
-    /// Whether the cluster version allows requesting several chunks in one message.
-    supports_batches: bool,
     /// Limits the requests in flight, across all transfers that share it.
     pub request_permits: Option<Arc<Semaphore>>,
 }
@@ -59,20 +56,12 @@ impl BlobSource {
         })
     }
 
-    /// Requests one chunk of each blob, at the given offset. The result ends early if the peer does not respond.
+    /// Requests one chunk of each blob, at the given offset. The result is empty if the peer does not respond.
     pub async fn request_chunks(&self, requests: Vec<(BlobRef, u64)>) -> Vec<BlobChunk> {
-        if self.supports_batches {
-            return match self.request(BlobRequest::Pieces(requests)).await {
-                Ok(BlobResponse::Pieces(chunks)) => chunks,
-                _ => Vec::new(),
-            };
+        match self.request(BlobRequest::Pieces(requests)).await {
+            Ok(BlobResponse::Pieces(chunks)) => chunks,
+            _ => Vec::new(),
         }
-        let mut chunks = Vec::new();
-        for (blob, offset) in requests {
-            let Ok(chunk) = self.request_chunk(blob, offset).await else { break };
-            chunks.push(chunk);
-        }
-        chunks
     }
 
     /// Streams a blob without verifying it. `first_chunk` is passed if it has already been fetched.
@@ -131,14 +120,7 @@ impl From<BlobStoreError> for FetchError {
 
 impl BlobService {
     pub(super) fn source(&self, member: MemberId) -> BlobSource {
-        let supports_batches = self.ledger.raft.cluster_version() >= ClusterVersion::BLOB_BATCHES;
-        BlobSource {
-            member,
-            peers: self.links.clone(),
-            timeout: CHUNK_TIMEOUT,
-            supports_batches,
-            request_permits: None,
-        }
+        BlobSource { member, peers: self.links.clone(), timeout: CHUNK_TIMEOUT, request_permits: None }
     }
 
     /// Returns all other members, including learners, in the order in which to ask them for `blob`. The order depends

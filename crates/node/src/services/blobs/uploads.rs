@@ -3,7 +3,6 @@
 
 use image_cloud_base::id::UserId;
 use image_cloud_base::protocol::blobs::BlobRef;
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::ledger::{CommandCaller, LedgerError, LedgerRequest, LedgerWriteCommand};
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::units::format::format_size;
@@ -16,13 +15,11 @@ use crate::services::signature::AuthenticatedUser;
 pub(crate) struct UploadReservation {
     owner: UserId,
     blob: BlobRef,
-    /// Whether the ledger records the reservation. Older cluster versions only check the quota.
-    is_recorded: bool,
 }
 
 impl UploadReservation {
     fn check_still_valid(&self, ledger: &Ledger) -> Result<(), LedgerError> {
-        if self.is_recorded && !ledger.is_upload_counted(self.owner, self.blob) {
+        if !ledger.is_upload_counted(self.owner, self.blob) {
             return Err(LedgerError::UploadsDiscarded);
         }
         Ok(())
@@ -43,27 +40,18 @@ impl BlobService {
 
         let AuthenticatedUser { user: owner, signed, id } = signer;
         let quota_bytes = self.most_user_bytes;
-        let is_recorded = self.ledger.raft.cluster_version() >= ClusterVersion::UPLOAD_RESERVATIONS;
-        let quota_check = if is_recorded {
-            let request = LedgerRequest::ReserveUpload { signed, blob, quota_bytes };
-            let write = LedgerWriteCommand { caller: CommandCaller::User(owner), id, request };
-            // A write that may have waited while this process was suspended is normally rejected, so that it cannot be
-            // applied twice (`pause.rs`). A rejection would fail the upload, because clients do not retry it at the
-            // same node. This write is therefore marked as having just arrived.
-            //
-            // That is safe: the signature limits the age of a delayed request, and repeating an upload only stores the
-            // same bytes again.
-            let arrival = crate::pause::observe().fresh_arrival();
-            let applied = crate::pause::serve_request(arrival, self.ledger.write(write)).await?;
-            match applied.answer.outcome {
-                Ok(_) => Ok(()),
-                Err(rejection) => Err(rejection.why),
-            }
-        } else {
-            self.check_with_catch_up(|ledger| ledger.check_upload_quota(owner, blob, quota_bytes)).await?
-        };
-        quota_check.map_err(|error| error.problem(id))?;
-        Ok(UploadReservation { owner, blob, is_recorded })
+        let request = LedgerRequest::ReserveUpload { signed, blob, quota_bytes };
+        let write = LedgerWriteCommand { caller: CommandCaller::User(owner), id, request };
+        // A write that may have waited while this process was suspended is normally rejected, so that it cannot be
+        // applied twice (`pause.rs`). A rejection would fail the upload, because clients do not retry it at the
+        // same node. This write is therefore marked as having just arrived.
+        //
+        // That is safe: the signature limits the age of a delayed request, and repeating an upload only stores the
+        // same bytes again.
+        let arrival = crate::pause::observe().fresh_arrival();
+        let applied = crate::pause::serve_request(arrival, self.ledger.write(write)).await?;
+        applied.answer.outcome.map_err(|rejection| rejection.why.problem(id))?;
+        Ok(UploadReservation { owner, blob })
     }
 
     /// Starts an upload from the blob's owner. Returns no [`BlobWriter`] if this node's directory already has the blob.

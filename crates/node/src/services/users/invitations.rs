@@ -7,7 +7,6 @@
 //! A *read barrier* waits until this node's ledger has caught up with the leader's.
 
 use image_cloud_base::id::{RequestId, UserId};
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::invitation::{SECRET_BYTES, encode_secret};
 use image_cloud_base::protocol::ledger::{CommandCaller, LedgerError};
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
@@ -15,9 +14,6 @@ use image_cloud_base::protocol::user::{InvitationId, UnixMillis, UserAccountComm
 
 use super::NO_SIGNATURE;
 use crate::services::rights::RightsService;
-
-/// `Retry-After` value while the cluster version is too old for named invitations, in milliseconds.
-const VERSION_RETRY_AFTER_MS: u64 = 100;
 
 impl RightsService {
     /// Creates an invitation that is valid for `lifetime_ms` milliseconds, optionally restricted to `name`. Returns its
@@ -32,12 +28,6 @@ impl RightsService {
         name: Option<&str>,
     ) -> Result<([u8; SECRET_BYTES], UnixMillis), ProblemDetails> {
         if let Some(name) = name {
-            if self.ledger.raft.cluster_version() < ClusterVersion::NAMED_INVITATIONS {
-                // A new cluster reaches this version shortly after it starts, so respond as if it were still starting.
-                let detail = "not all nodes support named invitations yet; hint: upgrade any nodes that run an older release, \
-                     then run `client upgrade finish`";
-                return Err(ProblemDetails::new(ProblemCode::NoClusterId, detail).retry_after(VERSION_RETRY_AFTER_MS));
-            }
             self.read_barrier().await?;
             if self.is_name_taken(name) {
                 return Err(LedgerError::NameTaken.problem(id));
@@ -55,7 +45,8 @@ impl RightsService {
         if is_first_request {
             let secret = secret_expiring_at(requested_expiry);
             let invitation = invitation_id(&encode_secret(&secret), name);
-            self.store_invitation(id, invitation, receipt, requested_expiry).await?;
+            let command = UserAccountCommand::InviteOnce { invitation, receipt, until: requested_expiry };
+            self.submit_user_command(CommandCaller::Administrator, id, NO_SIGNATURE, command).await?;
             self.read_barrier().await?;
         }
 
@@ -98,29 +89,6 @@ impl RightsService {
                  lifetime; hint: retry with a new request ID"
             );
             return Err(ProblemDetails::new(ProblemCode::Conflict, detail));
-        }
-        Ok(())
-    }
-
-    /// Stores an invitation and its receipt. Before [`ClusterVersion::INVITATION_RECEIPTS`], that takes two log
-    /// entries, so concurrent requests with the same ID can both succeed.
-    async fn store_invitation(
-        &self,
-        id: RequestId,
-        invitation: InvitationId,
-        receipt: InvitationId,
-        until: UnixMillis,
-    ) -> Result<(), ProblemDetails> {
-        let commands = if self.ledger.raft.cluster_version() >= ClusterVersion::INVITATION_RECEIPTS {
-            vec![UserAccountCommand::InviteOnce { invitation, receipt, until }]
-        } else {
-            vec![
-                UserAccountCommand::Invite { invitation, until },
-                UserAccountCommand::Invite { invitation: receipt, until },
-            ]
-        };
-        for command in commands {
-            self.submit_user_command(CommandCaller::Administrator, id, NO_SIGNATURE, command).await?;
         }
         Ok(())
     }

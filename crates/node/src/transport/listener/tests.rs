@@ -8,7 +8,10 @@ use image_cloud_base::config::secrets::{CertificateAuthority, CertificateValidit
 use image_cloud_base::id::{Incarnation, LogPosition, NodeLoad, Term};
 use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
+use image_cloud_base::protocol::heartbeat_acks::HeartbeatAcks;
+use image_cloud_base::protocol::load::LoadReport;
 use image_cloud_base::protocol::network_faults::NetworkLinkFault;
+use image_cloud_base::protocol::peer_frame::HeartbeatFrame;
 use image_cloud_base::protocol::peer_frame::RaftConnectionKind;
 use image_cloud_base::protocol::status::NodeState;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -40,7 +43,7 @@ impl PeerEventRecorder {
 }
 
 impl PeerMessageHandler for PeerEventRecorder {
-    fn heartbeat(&self, heartbeat: Heartbeat) {
+    fn heartbeat(&self, heartbeat: Heartbeat, _: HeartbeatDetails) {
         self.record(format!("heartbeat {}", heartbeat.sequence));
     }
 
@@ -271,15 +274,20 @@ fn heartbeat(node: u16, sequence: u64) -> PeerWireFrame {
     PeerWireFrame::Heartbeat(heartbeat_from(member(node), sequence))
 }
 
-fn heartbeat_in_every_format(sender: MemberId) -> [ExtendedFrame; 4] {
+fn heartbeat_in_every_format(sender: MemberId) -> [PeerWireFrame; 4] {
     let heartbeat = || heartbeat_from(sender, 1);
     let report = LoadReport::default();
     let acks = HeartbeatAcks::default;
     [
-        ExtendedFrame::Released(PeerWireFrame::Heartbeat(heartbeat())),
-        ExtendedFrame::Released(PeerWireFrame::HeartbeatWithLoad(heartbeat(), report)),
-        ExtendedFrame::Later(LaterFrame::Heartbeat(heartbeat(), report, acks())),
-        ExtendedFrame::Later(LaterFrame::SparseHeartbeat(heartbeat(), report, acks(), Duration::from_secs(1))),
+        PeerWireFrame::Heartbeat(heartbeat()),
+        PeerWireFrame::HeartbeatWithLoad(heartbeat(), report),
+        PeerWireFrame::HeartbeatWithAcks(HeartbeatFrame::Heartbeat(heartbeat(), report, acks())),
+        PeerWireFrame::HeartbeatWithAcks(HeartbeatFrame::SparseHeartbeat(
+            heartbeat(),
+            report,
+            acks(),
+            Duration::from_secs(1),
+        )),
     ]
 }
 

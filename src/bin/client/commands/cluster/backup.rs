@@ -58,7 +58,7 @@ struct BackupContents {
     #[serde(flatten)]
     metadata: BackupMetadata,
     image_files: u64,
-    /// The number of referenced image files that are not included. Older nodes do not report it.
+    /// The number of referenced image files that are not included.
     omitted_image_files: Option<u64>,
     warnings: Vec<String>,
 }

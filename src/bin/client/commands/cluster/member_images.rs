@@ -43,19 +43,15 @@ pub async fn wait_until_copied(
     stall_timeout: Duration,
 ) -> Result<(), CommandError> {
     match wait_for_own_copies(cluster, node, url, stall_timeout, progress_printer()).await {
-        Ok(Some(status)) if status.lost > 0 => warn(format!(
+        Ok(status) if status.lost > 0 => warn(format!(
             "{} lost on all nodes; hint: run `cloud-node restore BACKUP --images-only` on a node's machine",
             pluralize(status.lost, "image file is", "image files are")
         )),
-        Ok(Some(status)) if status.stored > 0 => {
+        Ok(status) if status.stored > 0 => {
             notify(format!("node {node} stores every image ({})", pluralize(status.stored, "file", "files")));
         }
         // The cluster has no images to copy.
-        Ok(Some(_)) => {}
-        Ok(None) => warn(format!(
-            "the release of node {node} does not report whether it has copied the images; hint: upgrade the nodes \
-             before you replace another one"
-        )),
+        Ok(_) => {}
         Err(BlobWaitError::Client(error)) => warn(format!(
             "cannot check whether node {node} has copied the images ({}); hint: run `cloud-node ready --wait 1h` \
              before you replace another node",

@@ -12,7 +12,7 @@ const MAX_NAMED: usize = 10;
 
 /// Prints a warning for each of the user's offers and share links that has lost an image.
 pub async fn warn_about_lost_images(session: &UserSession) {
-    // Errors are ignored: older nodes do not support this query, and the calling command must still work with them.
+    // Errors are ignored: the calling command has done its work, and this only adds warnings.
     let shares = session.cluster.lost_shares(session.signer()).await.unwrap_or_default().shares;
     for LostShare { number, is_link, images } in shares.iter().take(MAX_NAMED) {
         let description = describe_images(images, session);

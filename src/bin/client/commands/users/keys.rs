@@ -6,11 +6,9 @@ use std::path::{Path, PathBuf};
 use image_cloud_base::fs::sync_parent_of_user_output;
 use image_cloud_base::platform::console::STDIN_PATH;
 use image_cloud_base::platform::fs::{create_private_file, sync_file};
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::terminal::StandardStream;
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::keystore::UserIdentity;
-use image_cloud_client::observe::ClusterOverview;
 use image_cloud_client::sharing::output_file::{OutputDestination, OverwritePolicy};
 use image_cloud_client::sharing::{SharingError, UserSession};
 use serde_json::json;
@@ -161,20 +159,10 @@ async fn reset(
     }
     cluster.reset_user_keys(new_request_id(), user.id).await?;
 
-    let mut warnings = vec![format!(
+    let warnings = vec![format!(
         "{name} keeps all permissions, but images stored in the cluster for {name} are encrypted for the old keys \
          and must be offered again"
     )];
-    let upgrade = ClusterOverview::from_reports(&cluster.status().await).upgrade();
-    if let Some(upgrade) = upgrade
-        && upgrade.level < ClusterVersion::KEY_REVOCATION
-    {
-        warnings.push(format!(
-            "the old keys work until {name} registers again, because the cluster version is {}; hint: to revoke them \
-             now, run `client upgrade finish` and repeat this command",
-            upgrade.level
-        ));
-    }
 
     let message = format!(
         "{name} has one week to register new keys; hint: on the cluster host, run `client register {name}` with a new --keys \

@@ -22,6 +22,9 @@ fn install_ring(to: &Path, from: &Path) {
 /// A faulty import, which discards the target's own rotations.
 fn replace_ring(to: &Path, from: &Path) {
     let (current, old) = export(from).unwrap();
+    if old.is_empty() {
+        return;
+    }
     let directory = SecretDirectory::open(to).unwrap();
     directory.write(OLD_KEYS_FILE, &old).unwrap();
     directory.write(CLUSTER_KEY_FILE, &current).unwrap();

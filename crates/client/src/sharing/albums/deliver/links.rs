@@ -45,10 +45,7 @@ impl AlbumDelivery<'_> {
         let recorded_copies: BTreeSet<&ImageId> = state.copies.values().collect();
         let mut editor = self.sharer.session.edit_share_link(link, state.views).await?;
         editor.retain(|copy| recorded_copies.contains(&copy));
-        let committed = editor.commit().await?;
-        if committed.is_list_outdated {
-            self.sharer.warn(ShareWarning::LinkListOutdated { link: link.number });
-        }
+        editor.commit().await?;
         Ok(())
     }
 
@@ -150,7 +147,7 @@ impl AlbumDelivery<'_> {
         let views = update.recipient.views;
         let mut editor = self.sharer.session.open_share_link(link, views, update.replaces_list).await?;
         if update.resets_views {
-            editor.set_views(views)?;
+            editor.set_views(views);
         }
         let until = update.new_expiry.unwrap_or(link.until);
         editor.set_expiry(until)?;
@@ -251,14 +248,6 @@ impl AlbumDelivery<'_> {
     fn report_link(&self, update: &LinkUpdate, link: SharedLink, images: Vec<ImageId>, is_new: bool) {
         for warning in &link.warnings {
             self.sharer.warn(warning.clone());
-        }
-        // Previews are stored in the link's image list. If the list could not be updated, an edit that is meant to
-        // change the previews has failed. For an edit that adds images, the warning is enough.
-        let is_preview_edit = self.changes.preview.is_some() && self.changes.add_images.is_empty();
-        let is_list_outdated = link.warnings.contains(&ShareWarning::LinkListOutdated { link: link.number });
-        if is_preview_edit && is_list_outdated {
-            let error = SharingError::LinkNeedsUpgrade { change: "change the previews of a share link" };
-            self.sharer.fail(None, error.into());
         }
         if update.is_named_in_edit {
             let change = if is_new {

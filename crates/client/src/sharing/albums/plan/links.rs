@@ -19,7 +19,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::rights::{MAX_VIEWS, ViewBalance};
+use image_cloud_base::protocol::rights::MAX_VIEWS;
 use image_cloud_base::protocol::user::UnixMillis;
 
 use super::{Changes, CurrentRights, Difference, Holder, PermissionKey, Plan};
@@ -392,7 +392,7 @@ impl Plan {
         let permission = current.permission(&key);
         let Some(in_ledger) = permission.actual else { return };
         let Some(intended) = permission.intended() else { return };
-        let target = target_allowance(intended, in_ledger, reset_request);
+        let target = target_allowance(intended, reset_request);
 
         // The exact count of an unlimited copy does not matter, so there is no need to top it up.
         let stays_unlimited = is_unlimited(target.views()) && is_unlimited(in_ledger.left);
@@ -418,15 +418,11 @@ fn intended_allowance(id: LinkId, copy: ImageId, current: &CurrentRights) -> Opt
 }
 
 /// Returns what a copy should allow after this edit, given what the owner `intended` before the edit.
-fn target_allowance(intended: Allowance, in_ledger: ViewBalance, reset_request: Option<&LinkRecipient>) -> Allowance {
-    let Allowance::Views(intended_views) = intended else { return Allowance::Revoked };
-    if let Some(reset_request) = reset_request {
-        return Allowance::Views(reset_request.views.unwrap_or(MAX_VIEWS));
+fn target_allowance(intended: Allowance, reset_request: Option<&LinkRecipient>) -> Allowance {
+    match (intended, reset_request) {
+        (Allowance::Views(_), Some(request)) => Allowance::Views(request.views.unwrap_or(MAX_VIEWS)),
+        _ => intended,
     }
-    // Older cluster versions reject a grant that takes the total of views ever granted past `MAX_VIEWS`.
-    let grantable = MAX_VIEWS.saturating_sub(in_ledger.granted);
-    let max_reachable_views = in_ledger.left + grantable;
-    Allowance::Views(intended_views.min(max_reachable_views))
 }
 
 /// Whether the edit gives the requested link a new expiry, but no number of views.

@@ -31,7 +31,7 @@ fn job_rate_covers_five_polls_of_one_node_and_restarts_with_it() {
 fn latency_is_the_jobs_in_flight_divided_by_the_throughput() {
     let parts = LoadParts { jobs: 1.5.into(), added: 5.0.into(), ..LoadParts::default() };
     let six_jobs = NodeStatus { load: parts.total(), load_parts: Some(parts), workers: 4, ..status(1) };
-    let four_jobs = NodeStatus { load: 2.0.into(), workers: 2, ..status(2) };
+    let four_jobs = NodeStatus { load_parts: Some(LoadParts { jobs: 2.0.into(), ..parts }), workers: 2, ..status(2) };
     let nodes = [25.0, 15.0].map(|rate| NodeObservation { jobs_per_s: Some(rate), ..NodeObservation::default() });
     let metrics = estimate_metrics(&overview_of([six_jobs, four_jobs]), &nodes);
     assert_eq!(metrics, LiveMetrics { per_s: 40.0, typical_ms: Some(250.0), ..LiveMetrics::default() });

@@ -20,7 +20,6 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryFutureExt, TryStreamExt, stream};
 use image_cloud_base::protocol::blobs::{BlobChunk, BlobRef};
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::task::spawn_blocking;
 use image_cloud_base::time::now;
 use image_cloud_core::blob_lifecycle::{BlobInput, BlobInventory, BlobQuarantineTracker, RepairOutcome};
@@ -106,13 +105,6 @@ impl BucketBackend {
     pub(super) async fn claim_now(&self) -> io::Result<()> {
         let raft = &self.ledger.raft;
         let cluster = raft.cluster_id().ok_or_else(|| io::Error::other("the node has not joined a cluster"))?;
-        // Until the upgrade is finished, the nodes may be downgraded to a release that cannot read buckets.
-        if raft.cluster_version() < ClusterVersion::BUCKETS {
-            return Err(io::Error::other(format!(
-                "buckets require cluster version {}; hint: run `client upgrade finish`, or set `kept` to a directory",
-                ClusterVersion::BUCKETS
-            )));
-        }
         let (_, ledger) = raft.ledger();
         let result = self.bucket.claim(cluster, move || ledger.referenced_blobs()).await;
         let cached_result = match &result {

@@ -20,7 +20,6 @@ use futures::future::BoxFuture;
 use image_cloud_base::fs::create_private_directory;
 use image_cloud_base::id::{ClusterId, MemberId};
 use image_cloud_base::protocol::blobs::{BlobChunk, BlobRef};
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::task::spawn_blocking;
 use image_cloud_core::blob_lifecycle::{BlobInventory, BlobQuarantineTracker, RepairOutcome};
 use image_cloud_core::ledger::Ledger;
@@ -101,12 +100,6 @@ impl DirectoryBackend {
         let mut directory = self.resolve_or_claim(cluster).await?;
         if !directory.is_owned {
             directory = self.claim_or_leave_root(cluster, directory).await?;
-        }
-
-        // While the cluster can still be downgraded, new blobs must go where the older release looks for them.
-        let is_subdirectory = directory.store.directory != directory.root;
-        if is_subdirectory && self.ledger.raft.cluster_version() < ClusterVersion::BLOB_SUBDIRECTORIES {
-            return Ok(BlobDirectory::unowned(&self.root));
         }
         Ok(directory)
     }

@@ -9,8 +9,7 @@ use image_cloud_client::Cluster;
 use image_cloud_client::observe::{ClusterOverview, NodeOverview};
 use tokio::time::timeout;
 
-/// Keeps `client status` fast. The query asks for cached values, but a node of an older release ignores that, and takes
-/// two seconds to respond if it has no quorum.
+/// Keeps `client status` fast. The query asks for cached values, so only a hung node takes longer.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The nodes that use each bucket URL.

@@ -135,13 +135,14 @@ fn heading_explains_missing_coordinator() {
     );
 }
 
-/// Until its first election, a new cluster reports the oldest cluster version.
+/// Until its first election, a new cluster reports version 7.
 #[test]
 fn new_cluster_waits_for_missing_nodes_and_mentions_no_upgrade() {
     let output = |term, peers| {
         let mut report = without_coordinator(1, term, 3_200);
         let status = report.result.as_mut().unwrap();
-        (status.version, status.newest_level, status.peers) = ("0.2.0".into(), ClusterVersion::NEWEST, peers);
+        status.level = ClusterVersion::UNVERSIONED;
+        status.peers = peers;
         render(
             &ClusterOverview::from_reports(&[report, unreachable_report(Some(2)), unreachable_report(Some(3))]),
             None,
@@ -149,10 +150,10 @@ fn new_cluster_waits_for_missing_nodes_and_mentions_no_upgrade() {
     };
     let alone = output(0, Vec::new());
     assert!(alone.contains("Waiting for nodes 2 and 3\n") && alone.contains("\nhint: start nodes 2 and 3"), "{alone}");
-    assert!(!alone.contains("0.1.0") && !alone.contains("rolled back"), "{alone}");
+    assert!(!alone.contains("cluster version"), "{alone}");
     assert!(output(0, vec![peer(2, Some(5), 0.0)]).contains("Waiting for node 3\n"));
     let upgrading = output(4, Vec::new());
-    assert!(upgrading.contains("rolled back") && !upgrading.contains("Waiting for"), "{upgrading}");
+    assert!(upgrading.contains("cluster version") && !upgrading.contains("Waiting for"), "{upgrading}");
 }
 
 /// A node that lost its data appears to be catching up, but the cluster never admits it automatically.
