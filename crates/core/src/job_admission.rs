@@ -216,7 +216,7 @@ impl<A: Clone> AdmissionController<A> {
     }
 
     /// Returns the current number of jobs per worker, including the simulated load.
-    pub fn pressure(&self) -> NodeLoad {
+    pub(crate) fn pressure(&self) -> NodeLoad {
         NodeLoad::from(self.unrounded_pressure())
     }
 

@@ -60,9 +60,9 @@ pub struct NodeLoadTable {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct JobPlacementSettings {
     /// TTL of a pending placement whose job never arrives, e.g. because the client chose another node.
-    pub arrival_limit: Duration,
+    pub(crate) arrival_limit: Duration,
     /// Maximum number of pending placements per node. The oldest is evicted first.
-    pub uncovered_limit: usize,
+    pub(crate) uncovered_limit: usize,
 }
 
 impl Default for JobPlacementSettings {

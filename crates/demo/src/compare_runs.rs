@@ -36,7 +36,7 @@ Examples:
   demo compare runs/standard runs/mine --out runs/comparison
 
 For reliable verdicts, record both with --repeat 3.")]
-pub struct CompareArguments {
+pub(crate) struct CompareArguments {
     /// Baseline run: its directory or report.json, or the directory of a run with --repeat
     #[arg(value_name = "RUN_A")]
     pub before: PathBuf,

@@ -4,18 +4,18 @@ pub use image_cloud_base::units::format::wrap_text;
 use indicatif::HumanCount;
 
 /// Formats a count with its noun: `1 node`, `3 nodes`.
-pub fn format_count(count: u64, noun: &str) -> String {
+pub(crate) fn format_count(count: u64, noun: &str) -> String {
     let plural = if count == 1 { "" } else { "s" };
     format!("{} {noun}{plural}", format_thousands(count))
 }
 
 /// Formats a number with thousands separators.
-pub fn format_thousands(number: u64) -> String {
+pub(crate) fn format_thousands(number: u64) -> String {
     HumanCount(number).to_string()
 }
 
 /// Formats a number with three significant digits, but at most two decimals.
-pub fn format_significant(value: f64) -> String {
+pub(crate) fn format_significant(value: f64) -> String {
     match value {
         ..10.0 => format!("{value:.2}"),
         ..100.0 => format!("{value:.1}"),
@@ -48,7 +48,7 @@ pub(crate) fn format_latency(ms: f64) -> String {
 }
 
 /// Formats a fraction as a percentage. It rounds down, so that a fraction below 1 is never shown as 100%.
-pub fn format_percent(fraction: f64) -> String {
+pub(crate) fn format_percent(fraction: f64) -> String {
     /// Keeps a floating-point product such as 5699.999999999999 from being rounded down to 5699.
     const TOLERANCE: f64 = 1e-9;
 
@@ -63,7 +63,7 @@ pub fn format_percent(fraction: f64) -> String {
 }
 
 /// Formats a duration as `0.4 ms`, `182 ms` or `4.3 s`.
-pub fn format_ms(ms: f64) -> String {
+pub(crate) fn format_ms(ms: f64) -> String {
     match ms {
         ..10.0 => format!("{ms:.1} ms"),
         ..1000.0 => format!("{ms:.0} ms"),
@@ -90,12 +90,12 @@ pub(crate) fn format_estimate(time: std::time::Duration) -> String {
 }
 
 /// Converts a wall-clock time to seconds since the load started. Negative before the load.
-pub fn seconds_since(start_unix_ms: u64, at_unix_ms: u64) -> f64 {
+pub(crate) fn seconds_since(start_unix_ms: u64, at_unix_ms: u64) -> f64 {
     (at_unix_ms as f64 - start_unix_ms as f64) / 1000.0
 }
 
 /// Replaces control characters, so that text from a file or a node cannot control the terminal.
-pub fn printable(text: &str) -> String {
+pub(crate) fn printable(text: &str) -> String {
     text.replace(char::is_control, " ")
 }
 

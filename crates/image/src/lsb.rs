@@ -9,7 +9,7 @@
 use multiversion::multiversion;
 
 /// The high nibble of every sample in a sealed image's data area, which makes that area nearly black.
-pub const DATA_AREA_HIGH_NIBBLE: u8 = 0x20;
+pub(crate) const DATA_AREA_HIGH_NIBBLE: u8 = 0x20;
 
 /// Selects the least significant bit of each byte.
 const LSB_MASK: u64 = 0x0101_0101_0101_0101;
@@ -40,7 +40,7 @@ fn extract_bits_kernel(samples: &[u8], data: &mut [u8]) {
 ///
 /// # Panics
 /// If there are not exactly `2 × data.len()` samples, or if `data.len()` is not a multiple of 4.
-pub fn write_nibbles(samples: &mut [u8], data: &[u8]) {
+pub(crate) fn write_nibbles(samples: &mut [u8], data: &[u8]) {
     assert!(
         samples.len() == 2 * data.len() && data.len().is_multiple_of(4),
         "expected two samples per byte, in groups of eight"
@@ -66,7 +66,7 @@ fn write_nibbles_kernel(samples: &mut [u8], data: &[u8]) {
 ///
 /// # Panics
 /// If there are not exactly `2 × data.len()` samples, or if `data.len()` is not a multiple of 4.
-pub fn read_nibbles(samples: &[u8], data: &mut [u8]) {
+pub(crate) fn read_nibbles(samples: &[u8], data: &mut [u8]) {
     assert!(
         samples.len() == 2 * data.len() && data.len().is_multiple_of(4),
         "expected two samples per byte, in groups of eight"

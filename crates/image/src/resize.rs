@@ -14,7 +14,7 @@ use crate::raster::Raster;
 
 /// The long side to which an ordinary photo is scaled down, in pixels. Larger than most screens. Images more elongated
 /// than 16:9, such as panoramas and long screenshots, may stay longer.
-pub const MAX_SIDE: u32 = 2560;
+pub(crate) const MAX_SIDE: u32 = 2560;
 
 /// The short side does not shrink below this, so that an elongated image stays readable. [`BROWSER_MAX_PIXELS`] and
 /// [`BROWSER_MAX_SIDE`] take precedence.

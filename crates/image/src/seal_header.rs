@@ -38,11 +38,11 @@ use crate::limits::ImageSizeLimits;
 pub use image_cloud_base::protocol::rights::MAX_RIGHTS;
 
 /// The format version that this crate reads and writes.
-pub const FORMAT_VERSION: u8 = 1;
+pub(crate) const FORMAT_VERSION: u8 = 1;
 /// Length of the authentication tag that follows a ciphertext.
 pub(crate) const TAG_BYTES: usize = 16;
 /// Maximum file name length in a wrap, in bytes. Matches the limit of common file systems.
-pub const MAX_NAME_BYTES: usize = 255;
+pub(crate) const MAX_NAME_BYTES: usize = 255;
 
 const MAGIC: [u8; 8] = *b"IMGCLOUD";
 /// Length of the public part, in bytes.

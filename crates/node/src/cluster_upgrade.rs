@@ -45,7 +45,7 @@ const PROPOSAL_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Failure to raise the cluster version.
 #[derive(Debug, Error)]
-pub enum UpgradeError {
+pub(crate) enum UpgradeError {
     /// A member's binary does not support the new version, so raising it would lock the member out.
     #[error(
         "node {node} runs a release older than {level}; hint: upgrade its binary, or remove it with `client members \
@@ -68,7 +68,7 @@ pub(crate) fn handshake_timeout(raft: &RaftNode) -> Duration {
 }
 
 /// Raises the cluster version to the newest one that this binary supports. Must be called on the leader.
-pub async fn raise_cluster_version(raft: &RaftNode, peers: &PeerPool) -> Result<ClusterVersion, UpgradeError> {
+pub(crate) async fn raise_cluster_version(raft: &RaftNode, peers: &PeerPool) -> Result<ClusterVersion, UpgradeError> {
     raise_to(raft, peers, max_supported_version()).await
 }
 
@@ -106,7 +106,7 @@ async fn check_support(
 
 /// Returns once the cluster has the version that it starts with. Runs on every node, and acts while that node leads.
 /// The node must not record an election before this returns.
-pub async fn initialize_cluster_version(raft: RaftNode, peers: PeerPool) {
+pub(crate) async fn initialize_cluster_version(raft: RaftNode, peers: PeerPool) {
     // Tests can make this node act like a leader of release 0.8, which leaves old data at its version.
     if take_failure_request("keep-version") {
         return;

@@ -170,7 +170,7 @@ impl DataDir {
     ///
     /// # Errors
     /// Returns [`DataDirError::NotOurs`] if the directory has no identity file.
-    pub fn open_existing(path: &Path, node: NodeId) -> Result<Option<DataDir>, DataDirError> {
+    pub(crate) fn open_existing(path: &Path, node: NodeId) -> Result<Option<DataDir>, DataDirError> {
         let io_error = |error| DataDirError::Io { what: "access", path: path.to_owned(), error };
         if !path.try_exists().map_err(io_error)? || is_unfinished(path) {
             return Ok(None);
@@ -209,7 +209,7 @@ impl DataDir {
 
     /// Returns the member that owns the directory, or `None` if its identity cannot be read. Works while the directory
     /// is locked.
-    pub fn member_at(path: &Path, node: NodeId) -> Option<MemberId> {
+    pub(crate) fn member_at(path: &Path, node: NodeId) -> Option<MemberId> {
         let identity_path = path.join(IDENTITY_FILE);
         let text = fs::read_to_string(&identity_path).ok()?;
         let (member, _) = parse_identity_for_node(path, &identity_path, &text, node).ok()?;
@@ -221,7 +221,7 @@ impl DataDir {
     /// # Errors
     /// Returns [`DataDirError::Foreign`] if the directory contains an entry that a node did not create, or
     /// [`DataDirError::Io`].
-    pub fn size_bytes(&self) -> Result<u64, DataDirError> {
+    pub(crate) fn size_bytes(&self) -> Result<u64, DataDirError> {
         let io_error = |error| DataDirError::Io { what: "read", path: self.path.clone(), error };
         for entry in fs::read_dir(&self.path).map_err(io_error)? {
             let name = entry.map_err(io_error)?.file_name().to_string_lossy().into_owned();
@@ -234,7 +234,7 @@ impl DataDir {
 
     /// Creates a staging directory for `node` next to its final `path`, so that a node never starts from an incomplete
     /// directory.
-    pub fn create_beside(path: &Path, extension: &str, node: NodeId) -> Result<DataDir, DataDirError> {
+    pub(crate) fn create_beside(path: &Path, extension: &str, node: NodeId) -> Result<DataDir, DataDirError> {
         let temp_path = path.with_extension(extension);
         // Clean up after an interrupted attempt.
         remove_dir_if_exists(&temp_path)?;
@@ -245,7 +245,7 @@ impl DataDir {
     ///
     /// If the file system supports atomic exchange, both paths are valid at all times.
     /// Otherwise a crash can leave `other` under the name of `self` plus `.aside`. On Windows, both locks are released.
-    pub fn swap_names(&self, other: &DataDir) -> Result<(), DataDirError> {
+    pub(crate) fn swap_names(&self, other: &DataDir) -> Result<(), DataDirError> {
         self.unlock_for_rename();
         other.unlock_for_rename();
         let was_exchanged =
@@ -257,7 +257,7 @@ impl DataDir {
     }
 
     /// Renames the directory and syncs its parent. `to` must hold no data. On Windows, the lock is released.
-    pub fn rename(&self, to: &Path) -> Result<(), DataDirError> {
+    pub(crate) fn rename(&self, to: &Path) -> Result<(), DataDirError> {
         self.unlock_for_rename();
         // Remove what an interrupted start left at the target. If that fails, the rename reports the error.
         if !to.is_symlink() && is_unfinished(to) {
@@ -276,7 +276,7 @@ impl DataDir {
     }
 
     /// Deletes the directory. It is renamed first, so that a node cannot start from a partially deleted one.
-    pub fn delete(self) -> Result<(), DataDirError> {
+    pub(crate) fn delete(self) -> Result<(), DataDirError> {
         self.unlock_for_rename();
         let trash = move_to_trash(&self.path)?;
         // No node can find the directory now. Close the lock file, because NFS and FUSE cannot delete an open file.
@@ -285,7 +285,7 @@ impl DataDir {
     }
 
     /// Writes a marker that flags this directory's data as stale. The marker persists until the directory is deleted.
-    pub fn mark_stale(&self, stale_data: StaleData) -> Result<(), DataDirError> {
+    pub(crate) fn mark_stale(&self, stale_data: StaleData) -> Result<(), DataDirError> {
         let path = self.path.join(STALE_MARKER_FILE);
         let io_error = |error| DataDirError::Io { what: "write", path: path.clone(), error };
         let fields = toml::to_string(&stale_data).map_err(|error| io_error(io::Error::other(error)))?;
@@ -297,7 +297,7 @@ impl DataDir {
     }
 
     /// Reads the marker written by [`mark_stale`](Self::mark_stale), if any.
-    pub fn stale_data(&self) -> Result<Option<StaleData>, DataDirError> {
+    pub(crate) fn stale_data(&self) -> Result<Option<StaleData>, DataDirError> {
         let path = self.path.join(STALE_MARKER_FILE);
         match fs::read_to_string(&path) {
             Ok(text) => match toml::from_str(&text) {
@@ -328,7 +328,7 @@ impl DataDir {
     }
 
     /// Returns the last recorded cluster version.
-    pub fn cluster_version(&self) -> ClusterVersion {
+    pub(crate) fn cluster_version(&self) -> ClusterVersion {
         ClusterVersion(self.version.load(Ordering::Relaxed))
     }
 
@@ -339,7 +339,7 @@ impl DataDir {
         Ok(())
     }
 
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 

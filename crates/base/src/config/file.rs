@@ -24,7 +24,7 @@ use crate::protocol::membership::{self, MemberAddresses};
 use crate::terminal::one_line;
 
 /// The default configuration path.
-pub const DEFAULT_CONFIG: &str = "config/cluster.toml";
+pub(crate) const DEFAULT_CONFIG: &str = "config/cluster.toml";
 
 /// The fallback configuration path. A *bundle* is the directory of secrets that `cloud-node init` creates for one node.
 /// A machine that has only a bundle has no `config` directory, so the file is next to the bundle.

@@ -89,7 +89,7 @@ pub struct AuthorizationHeader {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("malformed Authorization header (expected {AUTH_SCHEME} user=…,key=…,time=…,body=…,signature=…): {why}")]
 pub struct AuthorizationHeaderError {
-    pub why: String,
+    pub(crate) why: String,
 }
 
 impl fmt::Display for AuthorizationHeader {

@@ -10,7 +10,7 @@ use zeroize::{Zeroize, ZeroizeOnDrop};
 use crate::protocol::user::{PublicKey, UserPublicKeys};
 
 /// Length of a [`Signature`], in bytes.
-pub const SIGNATURE_BYTES: usize = 64;
+pub(crate) const SIGNATURE_BYTES: usize = 64;
 
 /// An Ed25519 signature.
 pub type Signature = [u8; SIGNATURE_BYTES];

@@ -106,7 +106,7 @@ pub fn decode_snapshot<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecErro
 ///
 /// # Errors
 /// Returns [`CodecError::Malformed`] if encoding or writing fails.
-pub fn write<T: Serialize>(value: &T, writer: &mut impl io::Write) -> Result<(), CodecError> {
+pub(crate) fn write<T: Serialize>(value: &T, writer: &mut impl io::Write) -> Result<(), CodecError> {
     bincode::serde::encode_into_std_write(value, writer, bincode::config::standard())
         .map_err(|error| CodecError::Malformed(error.to_string()))?;
     Ok(())

@@ -15,7 +15,7 @@ use crate::protocol::pasted_code::{self, CodeDefect, MAX_NODES};
 use crate::protocol::user::{UnixMillis, check_name};
 
 /// The prefix of every invitation code.
-pub const CODE_PREFIX: &str = "imagecloud";
+pub(crate) const CODE_PREFIX: &str = "imagecloud";
 
 /// Length of an invitation secret, in bytes.
 pub const SECRET_BYTES: usize = 24;

@@ -16,12 +16,12 @@ use crate::protocol::ledger::{KvOperation, KvOperationResult, KvPrecondition, Ve
 use crate::protocol::problem_details::ProblemDetails;
 
 /// Default key length limit: 4 KiB.
-pub const DEFAULT_MAX_KEY_BYTES: usize = 4 << 10;
+pub(crate) const DEFAULT_MAX_KEY_BYTES: usize = 4 << 10;
 /// Default value size limit: 1 MiB.
 pub const DEFAULT_MAX_VALUE_BYTES: usize = 1 << 20;
 /// Upper bound for the configurable key limit, in bytes. A key of this length fits in a URL path even if fully
 /// percent-encoded.
-pub const MAX_KEY_BYTES: usize = 16 << 10;
+pub(crate) const MAX_KEY_BYTES: usize = 16 << 10;
 /// Upper bound for the configurable value limit, in bytes. A value of this size fits in one frame between nodes,
 /// including overhead.
 pub const MAX_VALUE_BYTES: usize = 1536 << 10;
@@ -33,7 +33,7 @@ pub const MAX_REQUEST_OVERHEAD_BYTES: usize = 64 << 10;
 
 /// Returns the value as text if it is UTF-8 with no control characters other than tabs and line endings. JSON would
 /// expand any other control character to six bytes.
-pub fn as_printable_text(value: &[u8]) -> Option<&str> {
+pub(crate) fn as_printable_text(value: &[u8]) -> Option<&str> {
     // This loop scans bytes instead of characters. This crate is optimized for size, which makes decoding characters
     // slow: it would take a tenth of the time that a node spends on reads.
     let mut rest = value;

@@ -27,7 +27,7 @@ const BASE32_BLOCK_BYTES: usize = 5;
 
 /// Why a text contains no usable code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CodeDefect {
+pub(crate) enum CodeDefect {
     /// The text does not contain the prefix.
     Missing,
     /// The code is truncated or corrupt.
@@ -37,7 +37,7 @@ pub enum CodeDefect {
 }
 
 /// Writes `payload` as a code that starts with `prefix`.
-pub fn write(formatter: &mut fmt::Formatter<'_>, prefix: &str, payload: &impl Serialize) -> fmt::Result {
+pub(crate) fn write(formatter: &mut fmt::Formatter<'_>, prefix: &str, payload: &impl Serialize) -> fmt::Result {
     let payload = codec::encode(payload).map_err(|_| fmt::Error)?;
     let length = u16::try_from(payload.len()).map_err(|_| fmt::Error)?;
     let bytes = [&length.to_be_bytes()[..], &checksum(&payload), &payload].concat();
@@ -45,7 +45,7 @@ pub fn write(formatter: &mut fmt::Formatter<'_>, prefix: &str, payload: &impl Se
 }
 
 /// Extracts the payload of a code from `text`, ignoring surrounding text and line breaks.
-pub fn find<T: DeserializeOwned>(prefix: &str, text: &str) -> Result<T, CodeDefect> {
+pub(crate) fn find<T: DeserializeOwned>(prefix: &str, text: &str) -> Result<T, CodeDefect> {
     // Strip line breaks, email quote markers and invisible characters. The length field determines where the code ends.
     let normalized: String =
         text.chars().filter(char::is_ascii_alphanumeric).map(|ch| ch.to_ascii_uppercase()).collect();

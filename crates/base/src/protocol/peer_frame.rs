@@ -25,7 +25,7 @@ use crate::protocol::state_sync::{StateSync, StateSyncResponse};
 use crate::protocol::status::StaleData;
 
 /// The first four bytes of every connection, in both directions.
-pub const MAGIC: [u8; 4] = *b"ICNP";
+pub(crate) const MAGIC: [u8; 4] = *b"ICNP";
 
 /// Size of the preamble in bytes.
 pub const PREAMBLE_BYTES: usize = 6;

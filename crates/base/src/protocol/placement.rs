@@ -23,7 +23,7 @@ pub struct LinkEstimate {
 
 impl LinkEstimate {
     /// The round-trip time, in seconds.
-    pub fn round_trip(&self) -> f64 {
+    pub(crate) fn round_trip(&self) -> f64 {
         f64::from(self.round_trip_micros) / MICROS_PER_SECOND
     }
 

@@ -23,9 +23,9 @@ use crate::protocol::rights::{UnwrappedAccessTerms, ViewBalance};
 use crate::protocol::user::{SignatureKeyAndTime, UnixMillis};
 
 /// HKDF context for deriving a link's token.
-pub const TOKEN_PURPOSE: &str = "image-cloud link token v1";
+pub(crate) const TOKEN_PURPOSE: &str = "image-cloud link token v1";
 /// HKDF context for deriving the key of a link's image list.
-pub const LIST_PURPOSE: &str = "image-cloud link list v1";
+pub(crate) const LIST_PURPOSE: &str = "image-cloud link list v1";
 
 /// Maximum number of images per link for [`ShareLinkAction::Make`]. Before cluster version 9, it limits all links.
 pub const MAX_IMAGES_PER_LINK: usize = 100;

@@ -20,7 +20,7 @@ enum Scheme {
 
 /// Switches all addresses from `http` to `https` if the first responding node uses TLS. All nodes of a cluster use the
 /// same scheme.
-pub fn detect_scheme(nodes: &mut [NodeAddress]) {
+pub(crate) fn detect_scheme(nodes: &mut [NodeAddress]) {
     let mut plaintext_hosts = nodes.iter().filter_map(|node| node.url.strip_prefix("http://"));
     let detected_scheme = plaintext_hosts.find_map(probe_scheme);
     if detected_scheme == Some(Scheme::Https) {

@@ -26,7 +26,7 @@ const FILE_SUFFIX: &str = ".json";
 ///
 /// # Errors
 /// Returns all records if one of them shares no address with the first.
-pub fn require_single_cluster(
+pub(crate) fn require_single_cluster(
     clusters: Vec<ClusterConnectionDetails>,
 ) -> Result<Vec<ClusterConnectionDetails>, Vec<ClusterConnectionDetails>> {
     let Some(first) = clusters.first() else { return Ok(clusters) };

@@ -52,7 +52,7 @@ pub enum ViewLeaseError {
 
 /// A set of views reserved for offline use.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OfflineViewLease {
+pub(crate) struct OfflineViewLease {
     /// The ID of the request that created the lease.
     pub id: RequestId,
     /// The number of views leased.
@@ -67,7 +67,7 @@ pub struct OfflineViewLease {
 
 /// The leases of one image.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StoredViewLeases {
+pub(crate) struct StoredViewLeases {
     /// What the cluster releases for a view: the image key and the other data needed to open the image.
     pub released: ViewKey,
     /// The leases, oldest first.
@@ -90,7 +90,7 @@ impl<'a> ViewLeaseStore<'a> {
     }
 
     /// Stores a lease. Does nothing if it is already stored.
-    pub fn add(&self, image: ImageId, view_key: ViewKey, lease: OfflineViewLease) -> Result<(), ViewLeaseError> {
+    pub(crate) fn add(&self, image: ImageId, view_key: ViewKey, lease: OfflineViewLease) -> Result<(), ViewLeaseError> {
         let _lock = self.directory.lock()?;
         let mut stored = self.read(image)?.unwrap_or(StoredViewLeases { released: view_key, leases: Vec::new() });
         if stored.leases.iter().any(|existing| existing.id == lease.id) {
@@ -101,7 +101,7 @@ impl<'a> ViewLeaseStore<'a> {
     }
 
     /// Returns the leases of an image.
-    pub fn get(&self, image: ImageId) -> Result<Option<StoredViewLeases>, ViewLeaseError> {
+    pub(crate) fn get(&self, image: ImageId) -> Result<Option<StoredViewLeases>, ViewLeaseError> {
         let _lock = self.directory.lock()?;
         self.read(image)
     }
@@ -141,7 +141,7 @@ impl<'a> ViewLeaseStore<'a> {
 
     /// Durably removes views from a lease before they are returned to the cluster. Returns the lease, the request ID
     /// and the view count. A pending return is resumed with its original ID and count.
-    pub fn begin_return(
+    pub(crate) fn begin_return(
         &self,
         image: ImageId,
         views: u64,
@@ -169,7 +169,12 @@ impl<'a> ViewLeaseStore<'a> {
     }
 
     /// Completes a return. If the cluster has not `accepted` it, the views are restored to the lease.
-    pub fn finish_return(&self, image: ImageId, request: RequestId, accepted: bool) -> Result<(), ViewLeaseError> {
+    pub(crate) fn finish_return(
+        &self,
+        image: ImageId,
+        request: RequestId,
+        accepted: bool,
+    ) -> Result<(), ViewLeaseError> {
         let _lock = self.directory.lock()?;
         let Some(mut stored) = self.read(image)? else { return Ok(()) };
         for lease in &mut stored.leases {

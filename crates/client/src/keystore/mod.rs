@@ -24,11 +24,12 @@ use std::sync::OnceLock;
 pub use administered_clusters::AdministeredCluster;
 pub(crate) use administered_clusters::query_identity;
 pub use image_catalog::{CatalogEntry, OriginalImageHash};
-pub use joined_clusters::require_single_cluster;
-pub use leases::{OfflineViewLease, StoredViewLeases, ViewLeaseError, ViewLeaseStore};
+pub(crate) use joined_clusters::require_single_cluster;
+pub(crate) use leases::{OfflineViewLease, StoredViewLeases};
+pub use leases::{ViewLeaseError, ViewLeaseStore};
 pub use records::Records;
 pub(crate) use records::{is_hex_name, read_record};
-pub use request_journal::RequestJournalEntry;
+pub(crate) use request_journal::RequestJournalEntry;
 
 use image_cloud_base::config::secrets::{
     Passphrase, SECRET_BYTES, SecretDirectory, SecretsError, UserIdentityFile, random_bytes, read_secret,

@@ -18,7 +18,7 @@ pub struct Records<T> {
 
 impl<T> Records<T> {
     /// Returns the records, unless one is unreadable.
-    pub fn all(self) -> Result<Vec<T>, SecretsError> {
+    pub(crate) fn all(self) -> Result<Vec<T>, SecretsError> {
         match self.error {
             Some(error) => Err(error),
             None => Ok(self.readable),

@@ -27,7 +27,7 @@ const MAX_ENTRY_BYTES: u64 = 4096;
 
 /// A journal entry. Its file lock prevents the user's other processes from sending the same request.
 #[derive(Debug)]
-pub struct RequestJournalEntry {
+pub(crate) struct RequestJournalEntry {
     directory: SecretDirectory,
     name: String,
     /// The request ID.

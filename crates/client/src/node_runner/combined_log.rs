@@ -79,7 +79,7 @@ impl CombinedNodeLog {
     }
 
     /// Waits up to one second for queued lines to be written.
-    pub fn flush(&self) {
+    pub(crate) fn flush(&self) {
         self.queue.flush(FLUSH_TIMEOUT);
     }
 

@@ -78,7 +78,7 @@ impl NodeProcesses {
     }
 
     /// The process ID of a running node.
-    pub fn pid(&self, node: NodeId) -> Option<u32> {
+    pub(crate) fn pid(&self, node: NodeId) -> Option<u32> {
         self.children.get(&node).map(Child::id)
     }
 
@@ -92,7 +92,7 @@ impl NodeProcesses {
     ///
     /// # Errors
     /// Fails if the node is not running.
-    pub fn request_stop(&self, node: NodeId) -> io::Result<()> {
+    pub(crate) fn request_stop(&self, node: NodeId) -> io::Result<()> {
         // A child's PID is not reused until it is reaped, so the signal cannot reach another process.
         let child = self.children.get(&node).ok_or(ErrorKind::NotFound)?;
         match terminate(child) {
@@ -105,7 +105,7 @@ impl NodeProcesses {
     ///
     /// # Errors
     /// Fails if the node is not running.
-    pub fn start_kill(&mut self, node: NodeId) -> io::Result<()> {
+    pub(crate) fn start_kill(&mut self, node: NodeId) -> io::Result<()> {
         self.children.get_mut(&node).ok_or(ErrorKind::NotFound)?.kill()
     }
 
@@ -133,7 +133,7 @@ impl NodeProcesses {
     }
 
     /// Reaps `node` and returns its exit status, if it has exited.
-    pub fn reap_node(&mut self, node: NodeId) -> Option<ExitStatus> {
+    pub(crate) fn reap_node(&mut self, node: NodeId) -> Option<ExitStatus> {
         let child = self.children.get_mut(&node)?;
         let Ok(Some(status)) = child.try_wait() else { return None };
         self.children.remove(&node);

@@ -96,7 +96,7 @@ impl SelectedCluster {
     ///
     /// # Errors
     /// Fails if that node's record is damaged.
-    pub fn addresses(&self) -> Result<Vec<NodeAddress>, NodeRunnerError> {
+    pub(crate) fn addresses(&self) -> Result<Vec<NodeAddress>, NodeRunnerError> {
         Ok(match JoinedNode::load(&self.config)? {
             Some(joined) => NodeAddress::from_joined_node(&self.config, &joined),
             None => NodeAddress::from_config(&self.config),

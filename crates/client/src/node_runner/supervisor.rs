@@ -642,7 +642,7 @@ impl NodeRunner {
     }
 
     /// Kills a node, simulating a crash. The usual restart policy applies. Returns whether the node was killed.
-    pub async fn kill(&self, node: NodeId, progress: &ProgressSender) -> bool {
+    pub(crate) async fn kill(&self, node: NodeId, progress: &ProgressSender) -> bool {
         let killed = self.state().processes.start_kill(node).is_ok();
         let action = if self.options.restarts { "will be restarted" } else { "will not be restarted" };
         let line = if killed {
@@ -656,7 +656,7 @@ impl NodeRunner {
 
     /// Performs a rolling restart, waiting for each node to become ready. The coordinator goes last, so that leadership
     /// is transferred only once. Returns `false` as soon as a node cannot be restarted.
-    pub async fn restart(&self, nodes: Option<&[NodeId]>, progress: &ProgressSender) -> bool {
+    pub(crate) async fn restart(&self, nodes: Option<&[NodeId]>, progress: &ProgressSender) -> bool {
         let running = self.state().processes.running();
         let restart_all = nodes.is_none();
         let mut nodes = match nodes {
@@ -696,7 +696,7 @@ impl NodeRunner {
     }
 
     /// Returns the state and process ID of each node.
-    pub fn status(&self) -> Vec<(NodeId, String)> {
+    pub(crate) fn status(&self) -> Vec<(NodeId, String)> {
         let state = self.state();
         let mut descriptions = Vec::new();
         for (node, supervised) in &state.nodes {

@@ -9,7 +9,7 @@ use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::units::format::format_list;
 
 /// Describes in one sentence which node became coordinator, in which term, and why.
-pub fn describe_coordinator(result: &ElectionResult) -> String {
+pub(crate) fn describe_coordinator(result: &ElectionResult) -> String {
     let ElectedCoordinator { term, node } = result.coordinator;
     format!("Node {node} became coordinator in term {term}{}.", describe_election_reason(result))
 }
@@ -34,7 +34,7 @@ pub fn describe_election_reason(result: &ElectionResult) -> String {
 }
 
 /// Describes the election's initiator, vote count and duration.
-pub fn describe_election(result: &ElectionResult) -> String {
+pub(crate) fn describe_election(result: &ElectionResult) -> String {
     let initiator = match result.caller {
         Some(caller) if result.cause.is_leadership_transfer() => format!("Node {caller} requested the transfer"),
         Some(caller) => format!("Node {caller} started the election"),
@@ -57,7 +57,7 @@ fn format_micros(micros: u64) -> String {
 }
 
 /// Describes the cause of an election. `previous` names the previous coordinator.
-pub fn describe_cause(cause: ElectionCause, previous: &str) -> String {
+pub(crate) fn describe_cause(cause: ElectionCause, previous: &str) -> String {
     match cause {
         ElectionCause::FirstStart => "the cluster started".to_owned(),
         ElectionCause::NoCoordinator => "there was no coordinator".to_owned(),
@@ -79,7 +79,7 @@ pub fn describe_win(result: &ElectionResult) -> Option<String> {
 }
 
 /// Describes an event in one sentence. Returns `None` for events of interest only to developers.
-pub fn describe_event(event: &NodeEvent) -> Option<String> {
+pub(crate) fn describe_event(event: &NodeEvent) -> Option<String> {
     let node = event.node;
     match &event.what {
         NodeEventKind::Elected(result) => Some(describe_coordinator(result)),

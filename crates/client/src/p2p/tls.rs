@@ -18,7 +18,7 @@ use rustls::{
 
 /// Builds a client configuration that accepts only a server with the key `expected_key`. The client's key is not
 /// revealed to any other server.
-pub fn client_config(secret: &UserPrivateKeys, expected_key: &PublicKey) -> Result<ClientConfig, Error> {
+pub(crate) fn client_config(secret: &UserPrivateKeys, expected_key: &PublicKey) -> Result<ClientConfig, Error> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let verifier =
         RawKeyVerifier { expected_key: Some(*expected_key), algorithms: provider.signature_verification_algorithms };

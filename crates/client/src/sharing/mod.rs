@@ -80,7 +80,8 @@ pub use inbox::{DecryptedInboxItem, UploadedBlob};
 pub use lease::{LeaseBatch, ViewLeaseReceipt};
 pub use link_editor::{CommittedShareLink, ShareLinkEditor, ShareLinkLimits};
 pub use link_image::{LinkImageWarning, ShareLinkImageCopy};
-pub use preview::{PreviewMetadata, metadata_offset};
+pub use preview::PreviewMetadata;
+pub(crate) use preview::metadata_offset;
 pub use registration::{RegistrationOptions, check_registration, join, register};
 pub use seal::{ShareOptions, seal_on_node};
 pub use sealed_file::SealedImageFile;
@@ -88,8 +89,10 @@ pub use share::{
     AlbumRemoval, ClusterStorage, ImageSource, LinkChange, LinkRecipient, SentOffer, ShareError, ShareEvent,
     ShareEventFn, ShareFailure, ShareOutcome, ShareRequest, ShareWarning, SharedImage, SharedLink, parse_display_name,
 };
-pub use share_links::{CreatedShareLink, DecryptedShareLink, MAX_NAME_CHARS, ShareLinkOptions};
-pub use view::{ImageViewOutcome, OpenedImage, SavedImageView, SavedOfflineView, request_view, view_offline};
+pub(crate) use share_links::MAX_NAME_CHARS;
+pub use share_links::{CreatedShareLink, DecryptedShareLink, ShareLinkOptions};
+pub use view::{ImageViewOutcome, OpenedImage, SavedImageView, request_view};
+pub(crate) use view::{SavedOfflineView, view_offline};
 pub use view_output::{PreparedImageView, ViewOutputTarget, save_cover};
 
 use image_cloud_base::id::{ClusterId, UserId};

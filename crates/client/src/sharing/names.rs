@@ -3,7 +3,7 @@
 use unicode_normalization::UnicodeNormalization;
 
 /// Composes accented letters. Keyboards produce them as one code point, and macOS file names as two.
-pub fn normalize_name(name: &str) -> String {
+pub(crate) fn normalize_name(name: &str) -> String {
     name.nfc().collect()
 }
 

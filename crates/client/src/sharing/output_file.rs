@@ -406,7 +406,7 @@ fn is_temp_file_name(name: &str) -> bool {
 ///
 /// # Errors
 /// On failure, the file keeps its old name.
-pub fn persist_numbered(file: &Path, target: &Path) -> Result<PathBuf, OutputWriteError> {
+pub(crate) fn persist_numbered(file: &Path, target: &Path) -> Result<PathBuf, OutputWriteError> {
     let name = claim_numbered_name(file, target).map_err(|error| write_error(target, error))?;
     // The old name remains if the new one is a hard link. After a rename, there is nothing to remove.
     let _ = remove_file(file);
@@ -473,7 +473,7 @@ fn replace_unportable_characters(name: &str) -> String {
 }
 
 /// Adds a numeric suffix: `a.png`, `a-2.png`, `a-3.png`.
-pub fn numbered_path(path: &Path, number: u32) -> PathBuf {
+pub(crate) fn numbered_path(path: &Path, number: u32) -> PathBuf {
     if number == 1 {
         return path.to_owned();
     }
@@ -488,7 +488,7 @@ pub fn numbered_path(path: &Path, number: u32) -> PathBuf {
 
 /// Truncates a file name to a portable length in bytes, preserving the extension and leaving space for a numeric
 /// suffix.
-pub fn truncate_file_name(name: &str) -> String {
+pub(crate) fn truncate_file_name(name: &str) -> String {
     const MAX_NAME_BYTES: usize = 240;
     const MAX_EXTENSION_BYTES: usize = 16;
     if name.len() <= MAX_NAME_BYTES {

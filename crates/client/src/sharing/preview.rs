@@ -97,7 +97,7 @@ fn is_acceptable_thumbnail(base64: &str) -> bool {
 
 /// Returns the offset of the metadata in a blob, given the size of the sealed image file. The blob starts with
 /// that file, encrypted again with the blob key, which adds an authentication tag.
-pub fn metadata_offset(sealed_size: u64) -> u64 {
+pub(crate) fn metadata_offset(sealed_size: u64) -> u64 {
     sealed_size + BlobKey::TAG_BYTES
 }
 

@@ -20,7 +20,7 @@ use super::link_manifest::ShareLinkManifest;
 use super::{ShareLinkEditor, ShareLinkImageCopy, SharingError, UserSession};
 
 /// The maximum length of a share link's recipient name, in characters.
-pub const MAX_NAME_CHARS: usize = 64;
+pub(crate) const MAX_NAME_CHARS: usize = 64;
 
 /// Options for a new share link.
 #[derive(Clone, Debug)]

@@ -90,7 +90,7 @@ pub struct SavedImageView {
 }
 
 /// The result of opening an image with a leased view and saving it.
-pub struct SavedOfflineView {
+pub(crate) struct SavedOfflineView {
     /// Where the image was written.
     pub place: OutputDestination,
     /// The image size in bytes.
@@ -200,7 +200,7 @@ fn denied(reason: String) -> SharingError {
 }
 
 /// Opens and saves an image using a leased view, without contacting the cluster.
-pub fn view_offline(
+pub(crate) fn view_offline(
     identity: &UserIdentity,
     prepared: PreparedImageView<'_>,
 ) -> Result<SavedOfflineView, SharingError> {

@@ -271,7 +271,7 @@ impl FailureDetector {
 
     /// Returns the currently suspected nodes.
     #[cfg(test)]
-    pub fn suspected(&self) -> impl Iterator<Item = NodeId> + '_ {
+    pub(crate) fn suspected(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.peers.iter().filter(|(_, peer)| peer.suspicion_cause.is_some()).map(|(node, _)| *node)
     }
 

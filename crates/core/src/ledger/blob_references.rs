@@ -57,7 +57,7 @@ impl Ledger {
     ///
     /// # Errors
     /// Returns [`LedgerError::TooMuchKept`] if the blob would exceed the quota.
-    pub fn check_upload_quota(&self, owner: UserId, blob: BlobRef, quota_bytes: u64) -> Result<(), LedgerError> {
+    pub(crate) fn check_upload_quota(&self, owner: UserId, blob: BlobRef, quota_bytes: u64) -> Result<(), LedgerError> {
         let link_bytes = self.share_links.ref_counts().owner_bytes(owner);
         let offer_bytes = self.inbox.offer_blobs().ref_counts().owner_bytes(owner);
         let shared_bytes = link_bytes + offer_bytes;

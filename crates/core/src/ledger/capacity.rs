@@ -19,7 +19,7 @@ impl Ledger {
 
     /// Total size of all keys and values, in bytes.
     #[cfg(test)]
-    pub fn size_bytes(&self) -> u64 {
+    pub(crate) fn size_bytes(&self) -> u64 {
         self.kv.size_bytes()
     }
 
@@ -49,7 +49,7 @@ impl Ledger {
     }
 
     /// Number of results cached for deduplication.
-    pub fn dedup_len(&self) -> usize {
+    pub(crate) fn dedup_len(&self) -> usize {
         self.dedup.len() + self.command_results.len()
     }
 

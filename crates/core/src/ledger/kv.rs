@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::snapshot_serde;
 
 /// Maximum total size of the keys and values in one list page (1 MiB). A page always contains at least one key.
-pub const MAX_PAGE_BYTES: usize = 1 << 20;
+pub(crate) const MAX_PAGE_BYTES: usize = 1 << 20;
 
 /// Maximum number of expired keys removed per log entry, to bound apply latency. Later entries remove the rest. Expired
 /// keys are hidden even before they are removed.

@@ -51,7 +51,8 @@ use serde::{Deserialize, Serialize};
 pub use self::blobs::OfferBlobTable;
 pub use self::dedup::{DEDUP_TTL_MS, WriteHistory};
 pub use self::inbox::{InboxRecord, InboxTable};
-pub use self::kv::{KvPage, MAX_PAGE_BYTES};
+pub use self::kv::KvPage;
+pub(crate) use self::kv::MAX_PAGE_BYTES;
 pub use self::leader_clock::{IDLE_TICK_INTERVAL_MS, LeaderClock};
 pub use self::majority_clock::MajorityClock;
 pub use self::share_links::{ShareLinkRecord, ShareLinkTable};
@@ -235,7 +236,7 @@ impl Ledger {
     }
 
     /// Whether any image record has expired by `now`. Removing it requires a log entry.
-    pub fn has_expired_images(&self, now: UnixMillis) -> bool {
+    pub(crate) fn has_expired_images(&self, now: UnixMillis) -> bool {
         self.images.has_expired_records(now)
     }
 

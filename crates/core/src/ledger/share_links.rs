@@ -163,7 +163,7 @@ impl ShareLinkTable {
         self.by_expiry.get_min().is_some_and(|(until, _)| *until <= now)
     }
 
-    pub fn get(&self, id: UserId) -> Option<&ShareLinkRecord> {
+    pub(crate) fn get(&self, id: UserId) -> Option<&ShareLinkRecord> {
         self.links.get(&id)
     }
 

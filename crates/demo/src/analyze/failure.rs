@@ -9,35 +9,35 @@ use serde::{Deserialize, Serialize};
 #[serde(default)]
 pub struct NodeFailureReport {
     /// The node that failed.
-    pub node: NodeId,
+    pub(crate) node: NodeId,
     /// The kind of failure.
-    pub loss: NodeUnavailabilityKind,
+    pub(crate) loss: NodeUnavailabilityKind,
     /// Whether the node was the coordinator when it failed.
-    pub was_coordinator: bool,
+    pub(crate) was_coordinator: bool,
     /// The node's role when it failed. Unlike `was_coordinator`, it can be unknown.
-    pub role: NodeRole,
+    pub(crate) role: NodeRole,
     /// The election that replaced the node as coordinator, if any.
-    pub failover: Option<Failover>,
+    pub(crate) failover: Option<Failover>,
     /// The reason reported by the node. It includes the requested duration, although the failure may have ended sooner.
-    pub why: String,
-    pub from_s: f64,
+    pub(crate) why: String,
+    pub(crate) from_s: f64,
     /// Whether nobody observed the start of the failure. `from_s` is then the latest possible time.
-    pub has_unknown_start: bool,
+    pub(crate) has_unknown_start: bool,
     /// When the node started recovering. `None` if the run ended first.
-    pub until_s: Option<f64>,
+    pub(crate) until_s: Option<f64>,
     /// When the node became Active again.
-    pub active_again_s: Option<f64>,
+    pub(crate) active_again_s: Option<f64>,
     /// The longest time without any successful response before the node was Active again. `None` if the node failed
     /// after the load ended.
-    pub cluster_window_ms: Option<f64>,
+    pub(crate) cluster_window_ms: Option<f64>,
     /// Number of affected requests: those with an attempt that failed on the node while it was down.
-    pub touched: u64,
+    pub(crate) touched: u64,
     /// Number of affected requests that ultimately failed.
-    pub touched_and_failed: u64,
+    pub(crate) touched_and_failed: u64,
     /// The longest time until an affected request succeeded, from the failure or the send time, whichever is later.
-    pub longest_wait_ms: Option<f64>,
+    pub(crate) longest_wait_ms: Option<f64>,
     /// How the node caught up.
-    pub recovery: Option<NodeCatchUpStats>,
+    pub(crate) recovery: Option<NodeCatchUpStats>,
 }
 
 /// The `why` of a failure that the node did not report.
@@ -76,7 +76,7 @@ impl NodeFailureReport {
 /// How a node became unavailable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum NodeUnavailabilityKind {
+pub(crate) enum NodeUnavailabilityKind {
     /// The demo or an operator killed the node or injected a simulated failure.
     #[default]
     Failed,
@@ -101,7 +101,7 @@ impl NodeUnavailabilityKind {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
-pub enum NodeRole {
+pub(crate) enum NodeRole {
     Coordinator,
     Follower,
     #[default]
@@ -111,7 +111,7 @@ pub enum NodeRole {
 /// The replacement of a failed coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct Failover {
+pub(crate) struct Failover {
     /// The new coordinator and its term.
     pub coordinator: ElectedCoordinator,
     /// Time from the failure to the confirmed election.
@@ -131,7 +131,7 @@ impl Failover {
 
 /// How a node caught up after a failure.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct NodeCatchUpStats {
+pub(crate) struct NodeCatchUpStats {
     /// The node that served the `StateSync`.
     pub from: Option<NodeId>,
     /// Number of log entries the node had missed.

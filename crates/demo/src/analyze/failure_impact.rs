@@ -25,25 +25,25 @@ use crate::load::write_probe::{WriteProbeGroup, WriteProbeSample};
 #[serde(default)]
 pub struct FailurePeriodMetrics {
     /// The failed node. `None` for normal operation.
-    pub failed: Option<NodeId>,
+    pub(crate) failed: Option<NodeId>,
     /// Duration in seconds, truncated at the end of the load. `totals.duration_s` if it covers the whole load.
-    pub seconds: f64,
+    pub(crate) seconds: f64,
     /// Number of successful responses.
-    pub answers: u64,
-    pub answers_per_sec: f64,
+    pub(crate) answers: u64,
+    pub(crate) answers_per_sec: f64,
     /// Median latency of successful requests.
-    pub p50_ms: Option<f64>,
+    pub(crate) p50_ms: Option<f64>,
     /// Maximum latency of successful requests.
-    pub max_ms: Option<f64>,
+    pub(crate) max_ms: Option<f64>,
     /// Longest gap between responses.
-    pub longest_silence_ms: Option<f64>,
+    pub(crate) longest_silence_ms: Option<f64>,
     /// Key-value write statistics. `None` if there were no writes.
-    pub writes: Option<ProbeWriteStats>,
+    pub(crate) writes: Option<ProbeWriteStats>,
 }
 
 /// Statistics of the sequential probe writes to the key-value store.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct ProbeWriteStats {
+pub(crate) struct ProbeWriteStats {
     /// Number of acknowledged writes.
     pub done: u64,
     /// Number of failed writes.

@@ -23,14 +23,14 @@ pub struct Election {
 
 impl Election {
     /// Returns the winner.
-    pub fn coordinator(&self) -> NodeId {
+    pub(crate) fn coordinator(&self) -> NodeId {
         self.result.coordinator.node
     }
 }
 
 /// Returns the run's elections, oldest first. Of those before the load, only the last is kept, since it determined the
 /// initial coordinator.
-pub fn extract_elections(events: &[NodeEvent], start_unix_ms: u64) -> Vec<Election> {
+pub(crate) fn extract_elections(events: &[NodeEvent], start_unix_ms: u64) -> Vec<Election> {
     let TermHistory(terms) = TermHistory::from_events(events);
     let terms_before_load = terms.partition_point(|start| start.at_ms < start_unix_ms);
     let initial = terms_before_load.saturating_sub(1);

@@ -48,7 +48,7 @@ const NOTABLE_GAP_MARGIN_MS: f64 = 50.0;
 
 /// Summarizes the run: overall result, throughput and its limit, what happened in order of time, user impact, and load
 /// distribution.
-pub fn summarize(report: &LoadTestReport) -> Vec<String> {
+pub(crate) fn summarize(report: &LoadTestReport) -> Vec<String> {
     let rate = format_value(report.metrics.requests_per_sec);
     let throughput = format!("Throughput: {rate} req/s ({}).", describe_load(report));
     let mut story = vec![outcome_sentence(report), throughput];
@@ -445,16 +445,16 @@ fn writes_sentence(report: &LoadTestReport) -> Option<String> {
 }
 
 /// Metric labels for the period comparison table.
-pub const PERIOD_METRIC_NAMES: [&str; 5] =
+pub(crate) const PERIOD_METRIC_NAMES: [&str; 5] =
     ["throughput (req/s)", "p50 latency", "max latency", "longest response gap", "key-value writes"];
 
 /// Returns a period's label in the comparison table.
-pub fn period_name(period: &FailurePeriodMetrics) -> String {
+pub(crate) fn period_name(period: &FailurePeriodMetrics) -> String {
     period.failed.map_or_else(|| "normal operation".to_owned(), |node| format!("node {node} down"))
 }
 
 /// Formats a period's metrics in the order of [`PERIOD_METRIC_NAMES`].
-pub fn period_metrics(period: &FailurePeriodMetrics) -> [String; 5] {
+pub(crate) fn period_metrics(period: &FailurePeriodMetrics) -> [String; 5] {
     let or_dash = |text: Option<String>| text.unwrap_or_else(|| "–".to_owned());
     let writes = period.writes.as_ref().map(|writes| match writes.failed {
         0 => format!("{} ok", format_thousands(writes.done)),

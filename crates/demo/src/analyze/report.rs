@@ -111,7 +111,7 @@ pub struct LoadTestReport {
 
 impl LoadTestReport {
     /// Returns the count and latency of all successful requests.
-    pub fn all_latencies(&self) -> LatencySummary {
+    pub(crate) fn all_latencies(&self) -> LatencySummary {
         LatencySummary { count: self.totals.successful, latency_ms: self.metrics.latency_ms.clone() }
     }
 
@@ -136,7 +136,7 @@ impl LoadTestReport {
     }
 
     /// Returns whether every threshold was met.
-    pub fn meets_thresholds(&self) -> bool {
+    pub(crate) fn meets_thresholds(&self) -> bool {
         self.thresholds.iter().all(|threshold| threshold.ok)
     }
 }
@@ -206,23 +206,23 @@ impl std::ops::Deref for RunReport {
 #[serde(default)]
 pub struct LoadTestTotals {
     /// Time from the first send to the last result. In an open loop, at least the length of the schedule.
-    pub duration_s: f64,
+    pub(crate) duration_s: f64,
     /// Completed requests, including those that were due but never sent.
-    pub requests: u64,
+    pub(crate) requests: u64,
     /// Planned requests. Exceeds `requests` only if a run with a fixed number of requests was interrupted.
-    pub planned: u64,
+    pub(crate) planned: u64,
     /// Requests with a correct response.
-    pub successful: u64,
+    pub(crate) successful: u64,
     /// Requests without a correct response.
-    pub failed: u64,
+    pub(crate) failed: u64,
     /// Incorrect responses. Included in `failed`.
-    pub wrong: u64,
+    pub(crate) wrong: u64,
     /// Requests that were never sent. Included in `failed`.
-    pub not_sent: u64,
+    pub(crate) not_sent: u64,
     /// Total input image size of successful requests.
-    pub bytes_in: u64,
+    pub(crate) bytes_in: u64,
     /// Total size of successful responses.
-    pub bytes_out: u64,
+    pub(crate) bytes_out: u64,
 }
 
 /// Placement decisions by the coordinator and the clients, and how evenly the load was spread.
@@ -230,9 +230,9 @@ pub struct LoadTestTotals {
 #[serde(default)]
 pub struct LoadBalancingStats {
     #[serde(flatten)]
-    pub decisions: PlacementCounts,
+    pub(crate) decisions: PlacementCounts,
     /// Jain's fairness index of responses per node: 1 if all n nodes served equally many, 1/n if one node served all.
-    pub jain_index: Option<f64>,
+    pub(crate) jain_index: Option<f64>,
 }
 
 /// Attempt counts and failure reasons.
@@ -240,27 +240,27 @@ pub struct LoadBalancingStats {
 #[serde(default)]
 pub struct AttemptStats {
     /// Attempts across all requests.
-    pub total: u64,
+    pub(crate) total: u64,
     /// Attempts after each request's first.
-    pub retries: u64,
+    pub(crate) retries: u64,
     /// Number of failed attempts by reason.
-    pub failed_by_reason: BTreeMap<String, u64>,
+    pub(crate) failed_by_reason: BTreeMap<String, u64>,
 }
 
 /// A user-defined threshold and its result.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ThresholdResult {
     /// The threshold expression as entered.
-    pub expression: String,
+    pub(crate) expression: String,
     /// The measured value. `None` if there were no samples.
-    pub value: Option<f64>,
+    pub(crate) value: Option<f64>,
     /// Whether the threshold was met.
-    pub ok: bool,
+    pub(crate) ok: bool,
 }
 
 impl ThresholdResult {
     /// Evaluates all thresholds against the run's metrics.
-    pub fn evaluate_all(thresholds: &[MetricThreshold], metrics: &LoadTestMetrics) -> Vec<ThresholdResult> {
+    pub(crate) fn evaluate_all(thresholds: &[MetricThreshold], metrics: &LoadTestMetrics) -> Vec<ThresholdResult> {
         thresholds
             .iter()
             .map(|threshold| ThresholdResult {
@@ -277,16 +277,16 @@ impl ThresholdResult {
 #[non_exhaustive]
 pub struct Concurrency {
     /// Mean number of requests in flight.
-    pub mean_in_flight: f64,
+    pub(crate) mean_in_flight: f64,
     /// The number of requests that a closed loop tries to keep in flight. `None` for an open loop.
-    pub target_in_flight: Option<u32>,
+    pub(crate) target_in_flight: Option<u32>,
     /// The fraction of the jobs' service time that they spent in a node's queue or on its workers.
-    pub on_node_fraction: Option<f64>,
-    pub limited_by: Bottleneck,
+    pub(crate) on_node_fraction: Option<f64>,
+    pub(crate) limited_by: Bottleneck,
     /// A sentence that states `limited_by` and the evidence for it.
-    pub explanation: String,
+    pub(crate) explanation: String,
     /// How the jobs' service time divides. `None` if the nodes did not report it.
-    pub job_time: Option<JobTimeParts>,
+    pub(crate) job_time: Option<JobTimeParts>,
     /// The largest number of clients that ran together, in a closed loop with a ramp.
     pub(crate) peak_clients: Option<u32>,
     #[serde(default)]
@@ -297,7 +297,7 @@ pub struct Concurrency {
 /// Mean times of the successful jobs, in milliseconds. They add up to the mean service time of those jobs.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct JobTimeParts {
+pub(crate) struct JobTimeParts {
     /// Until the successful upload started, including any earlier attempts.
     pub placement_ms: f64,
     /// The upload and the download.
@@ -311,7 +311,7 @@ pub struct JobTimeParts {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
-pub enum Bottleneck {
+pub(crate) enum Bottleneck {
     Nodes,
     /// The network between the load generator and the nodes.
     Link,

@@ -34,13 +34,13 @@ const MAX_OVERLAPPING_SILENCES: usize = 32;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ConnectionLoss {
-    pub node: NodeId,
-    pub from_s: f64,
+    pub(crate) node: NodeId,
+    pub(crate) from_s: f64,
     /// `None` if the run ended first.
-    pub until_s: Option<f64>,
+    pub(crate) until_s: Option<f64>,
     /// Whether the node's peers kept receiving its heartbeats. If `false`, it is unknown whether the node or the link
     /// failed.
-    pub was_running: bool,
+    pub(crate) was_running: bool,
 }
 
 /// A silence, narrowed to its longest part in which the node returned no response to a request either.

@@ -17,7 +17,7 @@ const UNKNOWN_IMAGE: usize = usize::MAX;
 /// Counts of job placement decisions, by decision maker.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct PlacementCounts {
+pub(crate) struct PlacementCounts {
     pub total: u64,
     /// Placements made by the coordinator.
     pub by_coordinator: u64,
@@ -30,25 +30,25 @@ pub struct PlacementCounts {
 #[serde(default)]
 pub struct TimelineBucket {
     /// Start of this one-second bucket, in seconds since the load started.
-    pub t: u64,
+    pub(crate) t: u64,
     /// Number of successful requests.
-    pub completed: u64,
-    pub failed: u64,
+    pub(crate) completed: u64,
+    pub(crate) failed: u64,
     /// Successful requests per node.
-    pub by_node: BTreeMap<NodeId, u64>,
+    pub(crate) by_node: BTreeMap<NodeId, u64>,
     /// Median latency of the successful requests in this bucket, in milliseconds.
-    pub p50: Option<f64>,
+    pub(crate) p50: Option<f64>,
     /// p95 latency, in milliseconds.
-    pub p95: Option<f64>,
+    pub(crate) p95: Option<f64>,
     /// p99 latency, in milliseconds.
-    pub p99: Option<f64>,
+    pub(crate) p99: Option<f64>,
     /// Maximum latency, in milliseconds.
-    pub max: Option<f64>,
+    pub(crate) max: Option<f64>,
 }
 
 /// Statistics aggregated from a run's request records.
 #[derive(Clone, Debug, Default)]
-pub struct RequestStatistics {
+pub(crate) struct RequestStatistics {
     /// Number of recorded requests.
     pub requests: u64,
     /// Number of correct responses.

@@ -11,7 +11,7 @@ use crate::record::metrics::LoadTestMetrics;
 /// The metric that a threshold applies to: a field of the report's `metrics` block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum ThresholdMetric {
+pub(crate) enum ThresholdMetric {
     /// Fraction of all requests that got a correct response, from 0 to 1.
     SuccessRate,
     /// Correct responses per second.
@@ -22,7 +22,7 @@ pub enum ThresholdMetric {
 /// A field of `latency_ms` in the report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum LatencyStatistic {
+pub(crate) enum LatencyStatistic {
     Min,
     Mean,
     P50,
@@ -36,7 +36,7 @@ pub enum LatencyStatistic {
 /// A comparison operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum ComparisonOperator {
+pub(crate) enum ComparisonOperator {
     Less,
     LessOrEqual,
     Greater,
@@ -44,7 +44,7 @@ pub enum ComparisonOperator {
 }
 
 #[derive(Clone, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
-pub struct MetricThreshold {
+pub(crate) struct MetricThreshold {
     /// The expression as entered by the user.
     pub expression: String,
     pub metric: ThresholdMetric,

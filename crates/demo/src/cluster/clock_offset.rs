@@ -13,11 +13,11 @@ const MAX_DRIFT: f64 = 200e-6;
 /// A node's wall clock, compared with the run's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeClock {
-    pub node: NodeId,
+    pub(crate) node: NodeId,
     /// How far the node's clock is ahead, in milliseconds.
-    pub offset_ms: i64,
+    pub(crate) offset_ms: i64,
     /// The largest possible error of `offset_ms`.
-    pub error_ms: u64,
+    pub(crate) error_ms: u64,
 }
 
 /// When a query was sent and when its response arrived, on the run's clock.

@@ -24,9 +24,9 @@ use super::members::Members;
 /// Number of failures in the scenario.
 const FAILURE_COUNT: u64 = 2;
 /// Minimum duration of a scenario failure.
-pub const MIN_FAILURE_DURATION: Duration = Duration::from_secs(1);
+pub(crate) const MIN_FAILURE_DURATION: Duration = Duration::from_secs(1);
 /// Maximum duration of a scenario failure.
-pub const MAX_FAILURE_DURATION: Duration = Duration::from_secs(5);
+pub(crate) const MAX_FAILURE_DURATION: Duration = Duration::from_secs(5);
 /// Minimum duration of a failure in a timed run. It is long enough for the other nodes to detect the failure.
 const MIN_TIMED_FAILURE_DURATION: Duration = Duration::from_millis(500);
 /// Percentage of a timed run after which no failure starts, because too few requests would be affected.
@@ -40,7 +40,7 @@ const FAILURE_SPAN_PERCENT: u64 = 20;
 
 /// How a failure ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FailureEndTrigger {
+pub(crate) enum FailureEndTrigger {
     /// The node receives [`FailureCommand::Recover`].
     OnCommand,
     /// The node recovers on its own after the duration in [`FailureCommand::Fail`].
@@ -48,7 +48,7 @@ pub enum FailureEndTrigger {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub struct FailureScenarioSettings {
+pub(crate) struct FailureScenarioSettings {
     /// Total number of requests in the run.
     pub total: u64,
     pub ending: FailureEndTrigger,
@@ -56,7 +56,7 @@ pub struct FailureScenarioSettings {
 
 /// A snapshot of the run's progress and node states.
 #[derive(Clone, Debug)]
-pub struct ScenarioObservation {
+pub(crate) struct ScenarioObservation {
     /// Time since the load started.
     pub now: Duration,
     /// Number of completed requests.
@@ -79,7 +79,7 @@ impl ScenarioObservation {
 
 /// A command for the caller to execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum FailureCommand {
+pub(crate) enum FailureCommand {
     /// Inject a failure into a node.
     Fail {
         node: NodeId,
@@ -98,7 +98,7 @@ enum FailureScenarioPhase {
 
 /// State machine for the failure scenario.
 #[derive(Clone, Debug)]
-pub struct FailureScenario {
+pub(crate) struct FailureScenario {
     settings: FailureScenarioSettings,
     phase: FailureScenarioPhase,
     /// The nodes that were told to fail, in order.
@@ -286,7 +286,7 @@ impl FailureScenario {
 /// Schedules random failures for a cluster that keeps running after the report. Every 30 seconds, each Active node has
 /// a 20% chance of failing for 10 to 20 seconds.
 #[derive(Debug)]
-pub struct RandomFailureScheduler {
+pub(crate) struct RandomFailureScheduler {
     rng: Xoshiro256PlusPlus,
     next_draw: Duration,
 }

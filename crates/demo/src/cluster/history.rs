@@ -446,7 +446,7 @@ impl ClusterHistory {
 /// What a run observed of its cluster, apart from the events.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ClusterObservations {
+pub(crate) struct ClusterObservations {
     pub cluster_id: Option<String>,
     /// One row per node, with the response counts left at zero.
     pub nodes: Vec<NodeReportRow>,
@@ -464,7 +464,7 @@ pub struct ClusterObservations {
 
 /// A period in which a node did not respond to queries, with the evidence on whether it was down.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Silence {
+pub(crate) struct Silence {
     pub node: NodeId,
     /// When the last query that the node answered was sent.
     pub from_ms: u64,
@@ -523,7 +523,7 @@ impl Silence {
 
 /// A period in which no peer reported a heartbeat from a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HeartbeatGap {
+pub(crate) struct HeartbeatGap {
     pub from_ms: u64,
     pub length_ms: u64,
     /// Whether a later heartbeat was reported.

@@ -32,7 +32,7 @@ use thiserror::Error;
 use super::node_settings::NodeSettings;
 
 /// Hidden first argument that runs this binary as a node.
-pub const NODE_ARGUMENT: &str = "__node";
+pub(crate) const NODE_ARGUMENT: &str = "__node";
 /// The nodes' data directory, inside the cluster's directory.
 const DATA_DIRECTORY: &str = "data";
 const DIRECTORY_PREFIX: &str = "image-cloud-demo-";
@@ -49,7 +49,7 @@ pub(super) const QUOTED_LOG_INTRO: &str = "last lines of";
 
 /// An error starting the cluster or controlling one of its nodes.
 #[derive(Debug, Error)]
-pub enum LocalClusterError {
+pub(crate) enum LocalClusterError {
     #[error("cannot start the nodes: {what}: {source}")]
     System { what: String, source: std::io::Error },
     #[error("no free loopback ports between 10000 and 31000 for the nodes")]
@@ -64,7 +64,7 @@ pub enum LocalClusterError {
 
 /// Settings for a new cluster.
 #[derive(Clone, Debug)]
-pub struct LocalClusterSettings {
+pub(crate) struct LocalClusterSettings {
     /// Number of nodes.
     pub nodes: u16,
     /// Image workers per node.
@@ -83,7 +83,7 @@ pub struct LocalClusterSettings {
 
 /// Whether node logs are echoed in addition to being written to files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NodeLogEcho {
+pub(crate) enum NodeLogEcho {
     /// Echo to stderr, prefixed with the node ID.
     On,
     /// Write to the log files only.
@@ -92,7 +92,7 @@ pub enum NodeLogEcho {
 
 /// A cluster of local node processes. Dropping it stops the nodes and removes their directory.
 #[derive(Debug)]
-pub struct LocalCluster {
+pub(crate) struct LocalCluster {
     directory: PathBuf,
     config: ClusterConfig,
     settings: LocalClusterSettings,
@@ -291,7 +291,7 @@ impl Drop for LocalCluster {
 
 /// A shared handle to the cluster, which the live page also uses to kill and restart nodes.
 #[derive(Clone, Debug)]
-pub struct SharedLocalCluster(Arc<Mutex<LocalCluster>>);
+pub(crate) struct SharedLocalCluster(Arc<Mutex<LocalCluster>>);
 
 impl SharedLocalCluster {
     /// Locks the cluster. Hold the guard only briefly.

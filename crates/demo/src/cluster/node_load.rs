@@ -15,9 +15,9 @@ pub(crate) const MAX_POINTS: usize = 600;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct NodeLoadHistory {
     /// Length of each interval in seconds. The first interval starts with the load test.
-    pub interval_s: u64,
+    pub(crate) interval_s: u64,
     /// Mean load in each interval, in jobs per worker. `None` if the node was unreachable throughout the interval.
-    pub by_node: BTreeMap<NodeId, Vec<Option<f64>>>,
+    pub(crate) by_node: BTreeMap<NodeId, Vec<Option<f64>>>,
 }
 
 impl NodeLoadHistory {

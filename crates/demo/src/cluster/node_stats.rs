@@ -8,11 +8,11 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ResourceUsage {
     /// CPU time during the load, in milliseconds.
-    pub cpu_ms: u64,
+    pub(crate) cpu_ms: u64,
     /// Mean number of cores in use during the load, e.g. 1.5.
-    pub cpu_cores: f64,
+    pub(crate) cpu_cores: f64,
     /// Peak observed resident memory, in bytes.
-    pub memory_max_bytes: u64,
+    pub(crate) memory_max_bytes: u64,
 }
 
 /// Metrics for one node.
@@ -44,7 +44,7 @@ pub struct NodeReportRow {
 
 /// The capacity of one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeConditions {
+pub(crate) struct NodeConditions {
     pub node: NodeId,
     /// Number of image workers.
     pub workers: u32,

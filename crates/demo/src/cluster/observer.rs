@@ -36,7 +36,7 @@ const MAX_SHARED_AGE_MS: u64 = 1000;
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Observes the nodes of one cluster for the demo. All times are on the run's clock.
-pub struct DemoClusterObserver {
+pub(crate) struct DemoClusterObserver {
     poller: Arc<NodePoller>,
     /// Serializes polls. A concurrent poll would skip the nodes with open queries, and return without their responses.
     poll_lock: tokio::sync::Mutex<()>,
@@ -262,7 +262,7 @@ impl DemoClusterObserver {
 
 /// The cluster's state at the last poll.
 #[derive(Clone, Debug, Default)]
-pub struct PolledClusterState {
+pub(crate) struct PolledClusterState {
     /// Every node that has ever responded, with its state, or `None` if it missed the last poll.
     pub nodes: BTreeMap<NodeId, Option<NodeState>>,
     /// The confirmed coordinator with the highest term reported by any node.
@@ -300,7 +300,7 @@ impl PolledClusterState {
 
 /// Formats an event for live output, or returns `None` for a minor event. Times are relative to `start_unix_ms`, the
 /// start of the load.
-pub fn format_event(event: &NodeEvent, start_unix_ms: u64) -> Option<String> {
+pub(crate) fn format_event(event: &NodeEvent, start_unix_ms: u64) -> Option<String> {
     // A log omits an event that repeats what other events have shown. An empty log judges this event on its own.
     let mut empty_log = EventLog::default();
     let other_events = [];

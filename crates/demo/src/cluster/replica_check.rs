@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 ///
 /// # Errors
 /// Fails if the hashes differ or the nodes do not converge in time.
-pub async fn wait_for_convergence(cluster: &Cluster) -> Result<StateHashResponse> {
+pub(crate) async fn wait_for_convergence(cluster: &Cluster) -> Result<StateHashResponse> {
     let deadline = now() + CATCH_UP_TIMEOUT;
     loop {
         let responses = cluster.state_hashes().await;

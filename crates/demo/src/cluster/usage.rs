@@ -20,7 +20,7 @@ const MAX_STARTUP_MS: u64 = 30_000;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ClusterUsage {
+pub(crate) struct ClusterUsage {
     /// How long each node's workers were busy. Nodes that do not report their counters are missing.
     pub workers: BTreeMap<NodeId, BusyTime>,
     /// Each node's processor time.
@@ -88,7 +88,7 @@ struct NodeTotals {
 
 /// The election messages that a node sent between two polls.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct MessageSample {
+pub(crate) struct MessageSample {
     /// The start and end of the period.
     pub period_ms: [u64; 2],
     pub counts: MessageCounts,
@@ -97,7 +97,7 @@ pub struct MessageSample {
 /// Readings of a growing total of busy time. Each is a pair of the time on the run's clock and the total by then, both
 /// in milliseconds.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct BusyTime(Vec<(u64, u64)>);
+pub(crate) struct BusyTime(Vec<(u64, u64)>);
 
 impl BusyTime {
     /// Adds a reading that exceeds the last one by `increase_ms`. The first reading is the baseline, with a total of 0.

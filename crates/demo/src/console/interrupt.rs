@@ -12,13 +12,13 @@ use image_cloud_base::task::spawn;
 use image_cloud_base::terminal::detect_terminals;
 
 /// Broadcasts the first signal received.
-pub struct ShutdownSignalWatcher(watch::Receiver<Option<ShutdownSignal>>);
+pub(crate) struct ShutdownSignalWatcher(watch::Receiver<Option<ShutdownSignal>>);
 
 /// Installs the signal handlers.
 ///
 /// # Errors
 /// Fails if a handler cannot be registered.
-pub fn listen() -> std::io::Result<ShutdownSignalWatcher> {
+pub(crate) fn listen() -> std::io::Result<ShutdownSignalWatcher> {
     listen_with(|_| {})
 }
 

@@ -18,7 +18,7 @@ const FRAMES_PER_SECOND: u8 = 20;
 
 /// Whether to draw the progress bar.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ProgressBarVisibility {
+pub(crate) enum ProgressBarVisibility {
     /// Draw it if stderr is a terminal.
     Shown,
     /// Never draw it.
@@ -27,7 +27,7 @@ pub enum ProgressBarVisibility {
 
 /// The progress bar and the status lines above it.
 #[derive(Clone, Debug)]
-pub struct ProgressDisplay {
+pub(crate) struct ProgressDisplay {
     bar: ProgressBar,
     /// The bar first appears with [`Self::show`]. Until then, other code can print without leaving a dead bar behind.
     has_appeared: Arc<AtomicBool>,
@@ -123,7 +123,7 @@ impl ProgressDisplay {
 
 /// Measures requests per second over a sliding window of one second.
 #[derive(Debug, Default)]
-pub struct RequestRateMeter {
+pub(crate) struct RequestRateMeter {
     samples: VecDeque<ProgressSample>,
 }
 

@@ -8,7 +8,7 @@ use image_cloud_base::terminal::{StandardStream, accepts_color, terminal_width};
 
 /// Whether to emit ANSI color escape sequences.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ColorMode {
+pub(crate) enum ColorMode {
     /// Colored output, for terminals.
     On,
     /// Plain output, for files and pipes.
@@ -17,7 +17,7 @@ pub enum ColorMode {
 
 /// A text highlight style.
 #[derive(Clone, Copy)]
-pub enum TerminalTextStyle {
+pub(crate) enum TerminalTextStyle {
     /// A heading or emphasis.
     Bold,
     /// Success.
@@ -27,7 +27,7 @@ pub enum TerminalTextStyle {
 }
 
 /// Applies `style` to `text` if color is enabled.
-pub fn paint(text: &str, style: TerminalTextStyle, color: ColorMode) -> String {
+pub(crate) fn paint(text: &str, style: TerminalTextStyle, color: ColorMode) -> String {
     if color == ColorMode::Off {
         return text.to_owned();
     }
@@ -40,22 +40,22 @@ pub fn paint(text: &str, style: TerminalTextStyle, color: ColorMode) -> String {
 }
 
 /// Returns `true` if stdout is a terminal.
-pub fn is_terminal() -> bool {
+pub(crate) fn is_terminal() -> bool {
     StandardStream::Stdout.is_terminal()
 }
 
 /// Returns the terminal width, or `usize::MAX` if there is no terminal.
-pub fn columns() -> usize {
+pub(crate) fn columns() -> usize {
     terminal_width().map_or(usize::MAX, usize::from)
 }
 
 /// Enables color if stdout is a terminal, unless `NO_COLOR` is set or `TERM` is `dumb`.
-pub fn detect_color_mode() -> ColorMode {
+pub(crate) fn detect_color_mode() -> ColorMode {
     if accepts_color(StandardStream::Stdout) { ColorMode::On } else { ColorMode::Off }
 }
 
 /// Writes a live status to stdout. Returns `false` if that fails, which does not fail the run.
-pub fn print(text: &str) -> bool {
+pub(crate) fn print(text: &str) -> bool {
     write_result(text.as_bytes()).is_ok()
 }
 

@@ -52,7 +52,7 @@ const WALKTHROUGH_KEYWORD: &str = "inside";
 
 /// The lessons selected by one argument: one lesson by name or number, all of them for `all`, or none for `inside`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LessonSelection(Vec<DemoLesson>);
+pub(crate) struct LessonSelection(Vec<DemoLesson>);
 
 impl LessonSelection {
     /// The election walkthrough is not a lesson, so it is the only selection without lessons.

@@ -64,7 +64,7 @@ Exit codes:
   2         no lesson specified, and no terminal for the menu
   4         cluster unavailable
   130, 143  interrupted by Ctrl-C or SIGTERM")]
-pub struct LessonArguments {
+pub(crate) struct LessonArguments {
     /// Lessons to run: election, log, crash, partition, integration, all, or inside [default: show a menu]
     #[arg(value_name = "LESSON")]
     pub lessons: Vec<LessonSelection>,
@@ -80,7 +80,7 @@ pub struct LessonArguments {
 }
 
 /// Runs the `lesson` command. Requires a Tokio runtime.
-pub async fn run(arguments: LessonArguments) -> ExitCode {
+pub(crate) async fn run(arguments: LessonArguments) -> ExitCode {
     match run_command(&arguments).await {
         Ok(code) => ExitCode::from(code),
         Err(error) => {

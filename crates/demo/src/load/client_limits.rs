@@ -18,13 +18,13 @@ use super::request_record::LoadRequestRecord;
 use super::verification_workers::ResponseVerifyMode;
 
 /// In the open-loop model, a request that falls this far behind schedule is dropped.
-pub const MAX_SEND_DELAY: Duration = Duration::from_secs(30);
+pub(crate) const MAX_SEND_DELAY: Duration = Duration::from_secs(30);
 /// How long after the end of a timed run a client that is behind schedule may still send.
 const LATE_SEND_WINDOW: Duration = Duration::from_secs(1);
 
 /// Limits that apply to all clients of a run together.
 #[derive(Debug)]
-pub struct SharedClientLimits {
+pub(crate) struct SharedClientLimits {
     /// The time after which no request is sent, in a timed run.
     duration: Option<Duration>,
     pub(super) shape: LoadShape,

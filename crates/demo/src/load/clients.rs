@@ -31,7 +31,7 @@ use super::share_workload;
 const STOP_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// A client actor. `S` is the target of the load: the cluster, or a fake in tests.
-pub struct LoadTestClient<S> {
+pub(crate) struct LoadTestClient<S> {
     client_index: u32,
     load: Arc<LoadTestContext<S>>,
     limits: Arc<SharedClientLimits>,
@@ -73,7 +73,7 @@ impl<S: LoadTestTarget> Actor for LoadTestClient<S> {
 /// Makes a client send all its requests. Resolves when each has an outcome.
 #[derive(Debug, Message)]
 #[rtype(result = "()")]
-pub struct SendAllRequests;
+pub(crate) struct SendAllRequests;
 
 /// The request with this index has been recorded, and its response queued for verification.
 #[derive(Message)]

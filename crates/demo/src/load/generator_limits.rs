@@ -22,7 +22,7 @@ use crate::static_text;
 const MACHINE_LOST: &str = "machine_lost";
 /// Maximum number of requests in flight in the open-loop model, unless there are more clients. It bounds the memory
 /// used against an overloaded cluster.
-pub const MAX_OPEN_LOOP_IN_FLIGHT: u32 = 4096;
+pub(crate) const MAX_OPEN_LOOP_IN_FLIGHT: u32 = 4096;
 /// A request holds two connections while it is retried on a second node.
 pub(crate) const CONNECTIONS_PER_REQUEST: u32 = 2;
 /// Open files for the runtime, the live page and the output files.
@@ -43,19 +43,19 @@ pub struct GeneratorLimitHit {
     /// `in_flight`, `open_files`, `verification`, `paused` or `machine_lost`.
     // The full path to `str` keeps Serde from borrowing the field from its input.
     #[serde(deserialize_with = "static_text::deserialize")]
-    pub name: &'static core::primitive::str,
+    pub(crate) name: &'static core::primitive::str,
     /// The limit's value: a number of requests, files or threads, or for `paused` the shortest pause that counts, in
     /// milliseconds. Zero for `machine_lost`.
-    pub limit: u64,
+    pub(crate) limit: u64,
     /// Number of requests that the limit delayed, if known.
-    pub requests: Option<u64>,
+    pub(crate) requests: Option<u64>,
     /// A sentence that describes the effect and the next step.
-    pub message: String,
+    pub(crate) message: String,
 }
 
 impl GeneratorLimitHit {
     /// Describes open-loop requests that could not be sent on schedule.
-    pub fn in_flight(limit: u32, delayed: u64) -> GeneratorLimitHit {
+    pub(crate) fn in_flight(limit: u32, delayed: u64) -> GeneratorLimitHit {
         // A limit below the maximum was imposed by the open file limit; see `open_loop_in_flight`.
         let next_step = if limit < MAX_OPEN_LOOP_IN_FLIGHT {
             format!("Raise the open file limit ({OPEN_FILE_LIMIT_SETTING}) or lower --rate.")
@@ -109,12 +109,12 @@ impl GeneratorLimitHit {
 }
 
 /// Returns the number of open files needed for `in_flight` concurrent requests to `nodes` nodes.
-pub fn files_needed(in_flight: u32, nodes: usize) -> u64 {
+pub(crate) fn files_needed(in_flight: u32, nodes: usize) -> u64 {
     u64::from(in_flight) * u64::from(CONNECTIONS_PER_REQUEST) + BASE_FILES + FILES_PER_NODE * nodes as u64
 }
 
 /// Returns the open-loop limit on requests in flight, given a limit of `open_files`.
-pub fn open_loop_in_flight(clients: u32, nodes: usize, open_files: u64) -> u32 {
+pub(crate) fn open_loop_in_flight(clients: u32, nodes: usize, open_files: u64) -> u32 {
     let files_without_requests = files_needed(0, nodes);
     let files_for_requests = open_files.saturating_sub(files_without_requests);
     let limit_from_files = files_for_requests / u64::from(CONNECTIONS_PER_REQUEST);

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::node_stats::ResourceUsage;
 use crate::static_text;
 
-pub fn host_info() -> HostMachineSpecs {
+pub(crate) fn host_info() -> HostMachineSpecs {
     let mut system = System::new();
     system.refresh_memory();
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
@@ -21,7 +21,7 @@ pub fn host_info() -> HostMachineSpecs {
 
 /// Measures this process's resource usage from a starting point.
 #[derive(Debug)]
-pub struct ProcessUsageMeter {
+pub(crate) struct ProcessUsageMeter {
     started_at: MonotonicTime,
     cpu_before: Duration,
 }
@@ -52,12 +52,12 @@ impl ProcessUsageMeter {
 #[serde(default)]
 pub struct HostMachineSpecs {
     /// Number of cores available to the process.
-    pub cores: usize,
+    pub(crate) cores: usize,
     /// Total memory in bytes.
-    pub memory_bytes: u64,
+    pub(crate) memory_bytes: u64,
     // The full path to `str` keeps Serde from borrowing the field from its input.
     #[serde(deserialize_with = "static_text::deserialize")]
-    pub os: &'static core::primitive::str,
+    pub(crate) os: &'static core::primitive::str,
 }
 
 #[cfg(test)]

@@ -73,7 +73,7 @@ pub fn generate(seed: u64) -> Result<Vec<InputImage>, InputImageError> {
 
 /// Images loaded from the user's directory.
 #[derive(Debug)]
-pub struct LoadedImages {
+pub(crate) struct LoadedImages {
     /// The images, sorted by file name.
     pub pictures: Vec<InputImage>,
     /// Names of the files that cannot be used.
@@ -88,7 +88,7 @@ const MIN_LABEL_CAPACITY_BYTES: u64 = 64;
 ///
 /// # Errors
 /// Fails if the directory cannot be read, or contains no usable images.
-pub fn load(directory: &Path, check_label_capacity: bool) -> Result<LoadedImages, InputImageError> {
+pub(crate) fn load(directory: &Path, check_label_capacity: bool) -> Result<LoadedImages, InputImageError> {
     // `load_usable` checks the capacity only for a run that labels images. `Mix` is a run that both seals and labels,
     // so it still accepts the images that cannot be labeled.
     let mix = if check_label_capacity { OperationMix::Mix } else { OperationMix::Seal };

@@ -83,7 +83,7 @@ pub struct PlannedRequest {
 
 impl LoadTestPlan {
     /// Returns the number of requests in the run.
-    pub fn total(&self) -> u64 {
+    pub(crate) fn total(&self) -> u64 {
         u64::from(self.clients) * u64::from(self.requests_each)
     }
 

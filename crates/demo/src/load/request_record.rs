@@ -9,7 +9,7 @@ use image_cloud_client::{JobAttempt, JobError, JobPlacementSource, JobTimes};
 
 /// The result of one request. Times are relative to the start of the load.
 #[derive(Clone, Debug, PartialEq)]
-pub struct LoadRequestRecord {
+pub(crate) struct LoadRequestRecord {
     /// Zero-based index of the request in the run.
     pub index: u64,
     /// Zero-based index of the sending client.
@@ -37,7 +37,7 @@ pub struct LoadRequestRecord {
 
 /// The kind of request. Views are split by result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum LoadRequestKind {
+pub(crate) enum LoadRequestKind {
     /// A job that encrypts an image.
     Seal,
     /// A job that embeds user names and a view quota in an image.
@@ -82,7 +82,7 @@ impl From<ImageJobKind> for LoadRequestKind {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub struct RequestAttemptRecord {
+pub(crate) struct RequestAttemptRecord {
     /// The node that was tried. `None` if no node could be chosen.
     pub node: Option<NodeId>,
     /// Whether the coordinator or the client chose the node.
@@ -101,7 +101,7 @@ impl RequestAttemptRecord {
 
 /// The final result of a request.
 #[derive(Clone, Debug, PartialEq)]
-pub enum LoadRequestOutcome {
+pub(crate) enum LoadRequestOutcome {
     /// Succeeded and passed verification, if it was verified.
     Answered {
         /// The node that responded.
@@ -174,7 +174,7 @@ impl LoadRequestRecord {
 
 /// A request that failed after all attempts.
 #[derive(Clone, Debug)]
-pub struct FailedRequestError {
+pub(crate) struct FailedRequestError {
     /// Short code for grouping failures.
     pub reason: String,
     /// Human-readable description.

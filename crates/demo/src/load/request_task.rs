@@ -23,7 +23,7 @@ use super::share_workload::{SealedImageCheck as VerifiableOutput, ShareOperation
 use super::verification_workers::{ResponseVerifyMode, VerificationJob, VerificationQueue};
 
 /// The target of the load: the cluster, or a fake in tests.
-pub trait LoadTestTarget: Send + Sync + 'static {
+pub(crate) trait LoadTestTarget: Send + Sync + 'static {
     /// Runs one logical request, including retries.
     fn run(&self, job: Job) -> impl Future<Output = Result<JobOutput, FailedRequestError>> + Send;
 
@@ -58,7 +58,7 @@ impl LoadTestTarget for Cluster {
 
 /// Determines when requests are sent.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum RequestArrivalModel {
+pub(crate) enum RequestArrivalModel {
     /// Closed loop: a client sends its next request when the previous one completes.
     Closed,
     /// Open loop: requests are sent at a fixed rate, regardless of outstanding responses.
@@ -70,7 +70,7 @@ pub enum RequestArrivalModel {
 
 /// Live counters for a run.
 #[derive(Debug, Default)]
-pub struct LoadTestCounters {
+pub(crate) struct LoadTestCounters {
     /// Completed requests, including failures.
     pub done: AtomicU64,
     /// Failed requests.
@@ -80,7 +80,7 @@ pub struct LoadTestCounters {
 }
 
 /// State shared by all clients of a run.
-pub struct LoadTestContext<S> {
+pub(crate) struct LoadTestContext<S> {
     /// The target of the load.
     pub service: Arc<S>,
     pub plan: LoadTestPlan,

@@ -9,7 +9,7 @@ use image_cloud_image::{ClusterKey, ImageSizeLimits, check_integrity, read_label
 use crate::load::input_images::InputImage;
 use crate::load::verification_workers::{ResponseChecker, compare_bytes};
 
-pub struct ImageChecker {
+pub(crate) struct ImageChecker {
     /// The cluster key, if known. Without it, a sealed image is checked only for integrity.
     pub cluster_key: Option<ClusterKey>,
     pub limits: ImageSizeLimits,

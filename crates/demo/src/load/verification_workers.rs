@@ -28,7 +28,7 @@ use crate::load::input_images::InputImage;
 /// Selects the responses to verify.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum ResponseVerifyMode {
+pub(crate) enum ResponseVerifyMode {
     /// Every response.
     All,
     /// No responses.
@@ -100,7 +100,7 @@ const MAX_QUEUE_LENGTH: usize = 256;
 const MAX_LISTED_WRONG: usize = 1000;
 
 /// Verifies that responses are correct.
-pub trait ResponseChecker: Send + Sync + 'static {
+pub(crate) trait ResponseChecker: Send + Sync + 'static {
     /// Verifies the response to one job.
     ///
     /// # Errors
@@ -120,7 +120,7 @@ pub trait ResponseChecker: Send + Sync + 'static {
 
 /// A response awaiting verification.
 #[derive(Debug)]
-pub struct VerificationJob {
+pub(crate) struct VerificationJob {
     /// Request index.
     pub index: u64,
     /// The requested operation.
@@ -135,7 +135,7 @@ pub struct VerificationJob {
 
 /// Aggregated verification results.
 #[derive(Debug, Default)]
-pub struct VerificationResults {
+pub(crate) struct VerificationResults {
     /// Number of responses verified.
     pub checked: u64,
     /// Request index and reason for each incorrect response, up to 1,000 per worker.
@@ -201,14 +201,14 @@ type QueuedVerification = (VerificationJob, OwnedSemaphorePermit);
 
 /// A handle for submitting responses to the workers. Clones share one queue.
 #[derive(Clone, Debug)]
-pub struct VerificationQueue {
+pub(crate) struct VerificationQueue {
     sender: mpsc::Sender<QueuedVerification>,
     memory_budget: Arc<Semaphore>,
     pub(crate) verdicts: VerdictBoard,
 }
 
 #[derive(Debug)]
-pub struct VerificationWorkers {
+pub(crate) struct VerificationWorkers {
     threads: Vec<JoinHandle<VerificationResults>>,
 }
 
@@ -225,7 +225,7 @@ pub(crate) fn worker_count(cores: usize) -> usize {
 ///
 /// # Errors
 /// Fails if a thread cannot be spawned.
-pub fn spawn_workers(
+pub(crate) fn spawn_workers(
     checker: Arc<dyn ResponseChecker>,
     count: usize,
 ) -> std::io::Result<(VerificationQueue, VerificationWorkers)> {
@@ -323,7 +323,7 @@ impl VerificationWorkers {
 ///
 /// # Errors
 /// Reports the offset of the first differing byte.
-pub fn compare_bytes(unsealed: &[u8], original: &[u8]) -> Result<(), String> {
+pub(crate) fn compare_bytes(unsealed: &[u8], original: &[u8]) -> Result<(), String> {
     if unsealed == original {
         return Ok(());
     }
@@ -340,16 +340,16 @@ pub fn compare_bytes(unsealed: &[u8], original: &[u8]) -> Result<(), String> {
 #[serde(default)]
 pub struct VerificationStats {
     /// Number of responses verified.
-    pub checked: u64,
+    pub(crate) checked: u64,
     /// Number of responses that failed verification.
-    pub wrong: u64,
+    pub(crate) wrong: u64,
     /// Verification time in seconds, summed over all workers.
-    pub work_s: f64,
+    pub(crate) work_s: f64,
     /// Time that clients were blocked by verification backpressure, in seconds, summed over all clients. Excluded from
     /// latency.
-    pub clients_waited_s: f64,
+    pub(crate) clients_waited_s: f64,
     /// Number of verification workers.
-    pub workers: usize,
+    pub(crate) workers: usize,
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ const MAX_GROUPS: usize = 8192;
 
 /// The result of one write. Times are relative to the start of the load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WriteProbeSample {
+pub(crate) struct WriteProbeSample {
     pub sent: Duration,
     /// Completion time.
     pub finished: Duration,
@@ -39,7 +39,7 @@ impl WriteProbeSample {
 
 /// Consecutive writes, represented by the slowest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WriteProbeGroup {
+pub(crate) struct WriteProbeGroup {
     pub slowest: WriteProbeSample,
     /// Number of acknowledged writes.
     pub done: u64,
@@ -87,7 +87,7 @@ impl WriteHistory {
 }
 
 /// Writes in the background until [`finish_grouped`](WriteProbe::finish_grouped) is called.
-pub struct WriteProbe {
+pub(crate) struct WriteProbe {
     history: Arc<Mutex<WriteHistory>>,
     load_start: MonotonicTime,
     task: JoinHandle<()>,

@@ -93,13 +93,13 @@ pub(crate) struct RunDetails {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct MergedRunSummary {
-    pub id: String,
+    pub(crate) id: String,
     /// The path from which it was first merged.
-    pub path: String,
+    pub(crate) path: String,
     /// When its load started, on the merged run's clock.
-    pub started_unix_ms: u64,
-    pub duration_s: f64,
-    pub clients: u32,
-    pub requests: u64,
-    pub metrics: LoadTestMetrics,
+    pub(crate) started_unix_ms: u64,
+    pub(crate) duration_s: f64,
+    pub(crate) clients: u32,
+    pub(crate) requests: u64,
+    pub(crate) metrics: LoadTestMetrics,
 }

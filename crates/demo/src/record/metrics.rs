@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 #[serde(default)]
 pub struct LoadTestMetrics {
     /// Fraction of all requests that got a correct response, from 0 to 1.
-    pub success_rate: f64,
+    pub(crate) success_rate: f64,
     /// Correct responses per second, from the first send to the last result. Includes the warm-up's requests that
     /// were still in flight when it ended; in a closed loop, only for the work that was left.
-    pub requests_per_sec: f64,
+    pub(crate) requests_per_sec: f64,
     /// Latency of successful requests, or `None` if there were none.
-    pub latency_ms: Option<LatencyPercentilesMs>,
+    pub(crate) latency_ms: Option<LatencyPercentilesMs>,
 }

@@ -19,7 +19,7 @@ const RUNS_DIR: &str = "runs";
 const COPY_MARKER_FILE: &str = ".copy";
 
 /// The files written after the load for every report, complete or partial, in the order the report lists them.
-pub const REPORT_FILES: [&str; 7] =
+pub(crate) const REPORT_FILES: [&str; 7] =
     ["report.html", "report.txt", "report.json", "run.svg", "latency.hgrm", "run.hlog", "events.jsonl"];
 
 /// The charts of `report.html` besides the timeline. A run has only those for which it has data.
@@ -32,7 +32,7 @@ pub(crate) const PERCENTILE_CHART_FILE: &str = "latency-percentiles.svg";
 pub(crate) const TAGGED_LOG_FILE: &str = "tagged.hlog";
 
 /// Returns a run ID: the UTC start time plus four hex digits that distinguish runs started in the same second.
-pub fn run_id(unix_ms: u64, pid: u32) -> String {
+pub(crate) fn run_id(unix_ms: u64, pid: u32) -> String {
     let digest = blake3::hash(format!("{unix_ms} {pid}").as_bytes()).to_hex();
     format!("{}-{}", format_utc_compact(unix_ms), &digest[..4])
 }
@@ -41,7 +41,7 @@ pub fn run_id(unix_ms: u64, pid: u32) -> String {
 ///
 /// # Errors
 /// Fails if the directory cannot be created.
-pub fn create(requested: Option<&Path>, run_id: &str) -> Result<PathBuf> {
+pub(crate) fn create(requested: Option<&Path>, run_id: &str) -> Result<PathBuf> {
     let directory = match requested {
         Some(directory) => directory.to_path_buf(),
         None => Path::new(RUNS_DIR).join(run_id),
@@ -62,7 +62,7 @@ pub(crate) fn start_recording(directory: &Path, images: &[InputImageStats]) -> R
 
 /// Points `runs/latest` at a run. Call this only after writing the report, so that failed runs, tours and lessons do
 /// not move the link.
-pub fn update_latest_link(run_id: &str) {
+pub(crate) fn update_latest_link(run_id: &str) {
     if let Err(error) = replace_latest(Path::new(RUNS_DIR), run_id, link_directory) {
         let warning = format!(
             "cannot update {RUNS_DIR}/latest, so it does not show this run: {error}; hint: open {RUNS_DIR}/{run_id} \

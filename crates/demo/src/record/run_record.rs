@@ -23,7 +23,7 @@ use super::request_csv::{self, RequestCsv, RequestSource};
 pub(crate) const MANIFEST_FILE: &str = "run.json";
 pub(crate) const EVENTS_FILE: &str = "events.jsonl";
 /// Schema version of `run.json` and `report.json`. Increment it when a field is removed or changes meaning.
-pub const SCHEMA_VERSION: u32 = 1;
+pub(crate) const SCHEMA_VERSION: u32 = 1;
 /// The longest run that can be read, which bounds the memory of its timeline.
 pub(crate) const MAX_DURATION: Duration = Duration::from_secs(31 * 86_400);
 const CHECKSUM_MISMATCH: &str = "it is incomplete or was modified";

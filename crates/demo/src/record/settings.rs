@@ -25,17 +25,17 @@ const MAX_WARM_UP_S: f64 = 24.0 * 3600.0;
 #[serde(default)]
 pub struct ToolVersion {
     #[serde(deserialize_with = "static_text::deserialize")]
-    pub name: &'static core::primitive::str,
+    pub(crate) name: &'static core::primitive::str,
     #[serde(deserialize_with = "static_text::deserialize")]
-    pub version: &'static core::primitive::str,
+    pub(crate) version: &'static core::primitive::str,
     /// `release build` or `debug build`.
     #[serde(deserialize_with = "static_text::deserialize")]
-    pub profile: &'static core::primitive::str,
+    pub(crate) profile: &'static core::primitive::str,
 }
 
 impl ToolVersion {
     /// Describes the running binary.
-    pub const fn current() -> ToolVersion {
+    pub(crate) const fn current() -> ToolVersion {
         let profile = if cfg!(debug_assertions) { "debug build" } else { "release build" };
         ToolVersion { name: "image-cloud demo", version: env!("CARGO_PKG_VERSION"), profile }
     }
@@ -119,31 +119,31 @@ pub struct InputImageStats {
 #[serde(default)]
 pub struct RunConditions {
     /// The length of a timed run. `None` if the run had a fixed number of requests.
-    pub duration_s: Option<f64>,
+    pub(crate) duration_s: Option<f64>,
     /// The requested duration of each failure, if any.
-    pub fail_for_s: Option<f64>,
+    pub(crate) fail_for_s: Option<f64>,
     /// The value of `--placement`, e.g. `load`.
-    pub placement: String,
-    pub nodes: Vec<NodeConditions>,
+    pub(crate) placement: String,
+    pub(crate) nodes: Vec<NodeConditions>,
     /// The emulated round-trip times to the nodes: none, one for all, or one per node.
-    pub latency_ms: Vec<u64>,
+    pub(crate) latency_ms: Vec<u64>,
     /// The emulated bandwidths in Mbit/s: none, one for all nodes, or one per node.
-    pub bandwidth_mbit: Vec<f64>,
+    pub(crate) bandwidth_mbit: Vec<f64>,
     /// The number of nodes that were kept failed for the whole run.
-    pub down: u16,
+    pub(crate) down: u16,
     /// The length of the warm-up, which precedes the measured load.
-    pub warm_up_s: Option<f64>,
+    pub(crate) warm_up_s: Option<f64>,
     /// The time in which the load rose from zero, including the warm-up.
-    pub ramp_s: Option<f64>,
+    pub(crate) ramp_s: Option<f64>,
     /// `uniform` or `poisson`.
-    pub arrivals: String,
+    pub(crate) arrivals: String,
     /// The requested deadline of each request, if any.
-    pub timeout_s: Option<f64>,
+    pub(crate) timeout_s: Option<f64>,
 }
 
 impl RunConditions {
     /// Returns the number of workers per node, if all nodes have the same number.
-    pub fn uniform_workers(&self) -> Option<usize> {
+    pub(crate) fn uniform_workers(&self) -> Option<usize> {
         let workers = self.nodes.first()?.workers;
         self.nodes.iter().all(|node| node.workers == workers).then_some(workers as usize)
     }

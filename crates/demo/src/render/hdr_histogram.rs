@@ -21,7 +21,7 @@ const SUB_BUCKETS: u32 = 2048;
 const UNTAGGED: &str = "";
 
 /// Formats the percentile distribution in milliseconds, for the HdrHistogram plotter.
-pub fn format_hgrm(latencies: &LatencyDistribution) -> String {
+pub(crate) fn format_hgrm(latencies: &LatencyDistribution) -> String {
     let histogram = latencies.histogram();
     let mut text = format!("{:>12} {:>14} {:>10} {:>14}\n\n", "Value", "Percentile", "TotalCount", "1/(1-Percentile)");
     let mut samples = 0;
@@ -50,7 +50,7 @@ pub fn format_hgrm(latencies: &LatencyDistribution) -> String {
 ///
 /// # Errors
 /// Fails if `out` cannot be written.
-pub fn write_hlog(
+pub(crate) fn write_hlog(
     out: &mut impl io::Write,
     samples: impl IntoIterator<Item = LoadRequestRecord>,
     start_unix_ms: u64,

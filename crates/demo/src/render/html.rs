@@ -6,7 +6,7 @@ use crate::analyze::narrative::HEADLINE_SENTENCES;
 use crate::analyze::report::{LoadTestReport, RunReport};
 use crate::format::format_thousands;
 use crate::record::condition_list::catalog::Topic;
-pub use crate::render::chart::escape;
+pub(crate) use crate::render::chart::escape;
 use crate::render::distribution::distribution_section;
 use crate::render::elections::elections;
 use crate::render::headline::headline_tiles;

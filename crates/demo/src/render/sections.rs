@@ -93,7 +93,7 @@ fn merged_run_row(run: &MergedRunSummary, first_start_ms: u64) -> Vec<String> {
 }
 
 /// Formats the measured value in the threshold's unit.
-pub fn format_threshold_value(threshold: &ThresholdResult) -> String {
+pub(crate) fn format_threshold_value(threshold: &ThresholdResult) -> String {
     let Some(value) = threshold.value else { return "no samples".to_owned() };
     let metric = threshold.expression.split(['<', '>', '=']).next().map(str::trim);
     match metric {
@@ -115,7 +115,7 @@ fn threshold_row(threshold: &ThresholdResult) -> [Cell; 3] {
 }
 
 /// Formats the result of checking the view counts of shared images (`--op share`) as one line.
-pub fn format_rights_summary(rights: &ViewReconciliationTotals) -> String {
+pub(crate) fn format_rights_summary(rights: &ViewReconciliationTotals) -> String {
     let ViewReconciliationTotals { images, granted, spent, overspent, lost, refused, refused_wrongly, .. } = rights;
     let granted = format_count(*granted, "view");
     let spent = format_thousands(*spent);

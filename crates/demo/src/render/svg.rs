@@ -15,7 +15,7 @@ use crate::analyze::failure::NodeFailureReport;
 use crate::analyze::report::{LoadTestReport, RunReport};
 use crate::format::format_count;
 use crate::render::chart::{self, Canvas, Fill, Panel, Point, Scale, Stroke, format_tick, round_up};
-pub use crate::render::chart::{STYLE, escape};
+pub(crate) use crate::render::chart::{STYLE, escape};
 
 /// The chart starts with one lane per node: a horizontal strip that shows the node's state.
 const LANES_TOP: f64 = 28.0;
@@ -54,7 +54,7 @@ const NODE_COLORS: [&str; 9] =
     ["#648FFF", "#228833", "#AA4499", "#88CCEE", "#882255", "#CC79A7", "#CCBB44", "#551199", "#7722EE"];
 
 /// Returns the color for the node at `position`, consistent across all panels.
-pub fn node_color(position: usize) -> &'static str {
+pub(crate) fn node_color(position: usize) -> &'static str {
     NODE_COLORS[position % NODE_COLORS.len()]
 }
 

@@ -30,7 +30,7 @@ const DOWN_MARGIN: Duration = Duration::from_secs(6);
 /// The flags that set an experiment's conditions.
 #[derive(Clone, Debug, Default, clap::Args, serde::Serialize, serde::Deserialize)]
 #[command(about = None, long_about = None)]
-pub struct ConditionArguments {
+pub(crate) struct ConditionArguments {
     /// Send requests for this long, e.g. 10s or 5m, instead of a fixed number
     #[arg(long, short = 'd', value_name = "TIME", value_parser = parse_run_duration, conflicts_with = "requests")]
     pub duration: Option<Duration>,
@@ -131,7 +131,7 @@ impl ConditionArguments {
 
 impl RunConditions {
     /// Describes a run. `node_jobs` has the settings of the demo's own nodes, and is empty for an attached cluster.
-    pub fn new(arguments: &ConditionArguments, node_jobs: &[JobsConfig]) -> RunConditions {
+    pub(crate) fn new(arguments: &ConditionArguments, node_jobs: &[JobsConfig]) -> RunConditions {
         let mut nodes = Vec::new();
         for (id, jobs) in (1..).zip(node_jobs) {
             nodes.push(NodeConditions {

@@ -33,7 +33,7 @@ pub(super) fn final_summary(story: &[String], operation: OperationMix) -> Vec<St
 }
 
 /// Serves the page and prints its URL. Failure injection buttons are shown only for the demo's own cluster.
-pub fn open(
+pub(crate) fn open(
     settings: ClientSettings,
     live_stats: &SharedRequestStats,
     local_cluster: Option<&SharedLocalCluster>,

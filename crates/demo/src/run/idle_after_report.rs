@@ -29,7 +29,7 @@ const ERASE_TO_END_OF_SCREEN: &str = "\u{1b}[J";
 
 /// Injects failures and prints events until the output is closed. The caller drops the future on Ctrl-C. Printed times
 /// are relative to `start_unix_ms`, the start of the load.
-pub async fn keep_running(prepared: &PreparedLoadTest, start_unix_ms: u64) {
+pub(crate) async fn keep_running(prepared: &PreparedLoadTest, start_unix_ms: u64) {
     let background_load = async {
         if prepared.own.is_some() {
             tokio::join!(renew_loads(prepared), send_light_traffic(prepared));

@@ -52,7 +52,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 const RECOVERY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The results of the load phase.
-pub struct LoadTestResult {
+pub(crate) struct LoadTestResult {
     /// One record per request, in plan order.
     pub records: Vec<LoadRequestRecord>,
     /// Verification counts and cost.

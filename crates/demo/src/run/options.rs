@@ -75,7 +75,7 @@ Exit codes:
 #[derive(Clone, Debug, Parser, serde::Serialize, serde::Deserialize)]
 #[command(name = "demo", bin_name = "demo", version, after_help = format!("{EXAMPLES}\n\n{EXIT_CODES}"))]
 #[command(args_conflicts_with_subcommands = true)]
-pub struct DemoArguments {
+pub(crate) struct DemoArguments {
     /// Subcommand to run instead of a load test.
     #[command(subcommand)]
     #[serde(skip)]
@@ -166,7 +166,7 @@ fn parse_threshold(text: &str) -> Result<MetricThreshold, String> {
 
 /// Alternatives to the default load test.
 #[derive(Clone, Debug, clap::Subcommand)]
-pub enum DemoSubcommand {
+pub(crate) enum DemoSubcommand {
     /// Follow one photo through encryption, step by step, with illustrations
     Tour(tour::TourArguments),
     /// Run five guided lessons with node failures and network partitions
@@ -178,7 +178,7 @@ pub enum DemoSubcommand {
 /// How failures are injected during the load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum FailureInjectionMode {
+pub(crate) enum FailureInjectionMode {
     /// No failures
     None,
     /// The coordinator fails at 25% of the run, and another node at 65%
@@ -189,7 +189,7 @@ pub enum FailureInjectionMode {
 
 /// Invalid or conflicting arguments (exit code 2). Each message names the flags involved.
 #[derive(Debug, Error, PartialEq, Eq)]
-pub enum CliUsageError {
+pub(crate) enum CliUsageError {
     #[error("--rate {0} is out of range; hint: use a rate from 0.1 to 100000 req/s")]
     Rate(String),
     #[error(
@@ -228,7 +228,7 @@ pub enum CliUsageError {
 
 /// The cluster to run against.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ClusterTarget {
+pub(crate) enum ClusterTarget {
     Own {
         /// Number of local nodes to start.
         nodes: u16,
@@ -264,7 +264,7 @@ impl DemoArguments {
 
 /// Validated arguments with defaults applied.
 #[derive(Clone, Debug)]
-pub struct DemoRunOptions {
+pub(crate) struct DemoRunOptions {
     /// The raw arguments.
     pub arguments: DemoArguments,
     pub target: ClusterTarget,

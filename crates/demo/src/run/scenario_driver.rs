@@ -20,7 +20,7 @@ use crate::format::{format_estimate, format_ms};
 use crate::load::request_task::LoadTestCounters;
 
 /// How often the observer polls the nodes.
-pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How often the scenario is stepped and the progress bar redrawn.
 const STEP_INTERVAL: Duration = Duration::from_millis(50);
 /// The P95 latency is updated only once in this many steps, because computing it takes time away from the clients.
@@ -29,7 +29,7 @@ const STEPS_PER_P95: u64 = 10;
 const LONG_RUN: Duration = Duration::from_mins(5);
 
 /// Polls the nodes indefinitely and prints their events above the progress bar.
-pub async fn watch_nodes(observer: Arc<DemoClusterObserver>, progress: ProgressDisplay, start_unix_ms: u64) {
+pub(crate) async fn watch_nodes(observer: Arc<DemoClusterObserver>, progress: ProgressDisplay, start_unix_ms: u64) {
     let mut ticks = Ticker::new(POLL_INTERVAL);
     loop {
         ticks.tick().await;
@@ -40,7 +40,7 @@ pub async fn watch_nodes(observer: Arc<DemoClusterObserver>, progress: ProgressD
 }
 
 /// Runs the failure scenario concurrently with the load.
-pub struct FailureScenarioDriver {
+pub(crate) struct FailureScenarioDriver {
     /// Client for sending commands to the nodes.
     pub cluster: Cluster,
     /// Stdin handles of the demo's nodes, which work even during a simulated failure. `None` for an attached cluster.
@@ -181,7 +181,7 @@ fn status_line(
 }
 
 /// Builds the input for [`FailureScenario`] and for the random failures after the report.
-pub fn build_observation(elapsed: Duration, done: u64, snapshot: &PolledClusterState) -> ScenarioObservation {
+pub(crate) fn build_observation(elapsed: Duration, done: u64, snapshot: &PolledClusterState) -> ScenarioObservation {
     ScenarioObservation {
         now: elapsed,
         done,
@@ -194,7 +194,7 @@ pub fn build_observation(elapsed: Duration, done: u64, snapshot: &PolledClusterS
 ///
 /// # Errors
 /// Returns a user-facing message if the node did not accept the command.
-pub async fn execute_command(
+pub(crate) async fn execute_command(
     cluster: &Cluster,
     node_stdins: Option<&StdinHandles>,
     command: &FailureCommand,

@@ -21,7 +21,7 @@ use image_cloud_client::web::dashboard::DashboardServer;
 use image_cloud_client::web::dashboard::request_stats::SharedRequestStats;
 use image_cloud_client::{ClientSettings, Cluster};
 
-pub use super::setup_error::SetupError;
+pub(crate) use super::setup_error::SetupError;
 use crate::cluster::event_log::EventLog;
 use crate::cluster::link_emulator::EmulatedLink;
 use crate::cluster::local_cluster::{
@@ -58,7 +58,7 @@ const COORDINATOR_GRACE_PERIOD: Duration = Duration::from_secs(3);
 const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(2);
 
 /// The state of a run that is ready to start its load.
-pub struct PreparedLoadTest {
+pub(crate) struct PreparedLoadTest {
     pub options: DemoRunOptions,
     /// Run settings, for the report.
     pub run: LoadTestSettings,

@@ -6,7 +6,7 @@ use thiserror::Error;
 
 /// An error that prevents a run from starting. Each variant has its own exit code.
 #[derive(Debug, Error)]
-pub enum SetupError {
+pub(crate) enum SetupError {
     /// The arguments are invalid.
     #[error("{0}")]
     Usage(String),

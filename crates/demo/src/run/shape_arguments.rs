@@ -10,7 +10,7 @@ use crate::load::load_shape::{LoadShape, MachineShare};
 #[derive(Clone, Debug, Default, clap::Args, serde::Serialize, serde::Deserialize)]
 #[command(about = None, long_about = None)]
 #[non_exhaustive]
-pub struct ShapeArguments {
+pub(crate) struct ShapeArguments {
     /// First send requests for this long without measuring them, e.g. 5s
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     pub warm_up: Option<Duration>,
@@ -28,7 +28,7 @@ pub struct ShapeArguments {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
-pub enum Arrivals {
+pub(crate) enum Arrivals {
     /// Equal intervals
     Uniform,
     /// Random intervals, as from many independent users; reproducible with --seed

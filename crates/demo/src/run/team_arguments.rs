@@ -11,7 +11,7 @@ use crate::load::load_shape::MachineShare;
 #[derive(Clone, Debug, Default, clap::Args, serde::Serialize, serde::Deserialize)]
 #[command(about = None, long_about = None, group = clap::ArgGroup::new("team_role").args(["machines", "assist"]))]
 #[non_exhaustive]
-pub struct TeamArguments {
+pub(crate) struct TeamArguments {
     /// With --attach: divide the load among N machines, this one and others that run --assist
     #[arg(long, value_name = "N", requires = "attach", conflicts_with = "keep_running", value_parser = integer_parser::<u32>(1..=64))]
     pub machines: Option<u32>,

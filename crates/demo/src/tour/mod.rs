@@ -41,7 +41,7 @@ Exit codes:
   1         a check failed
   4         cluster unavailable
   130, 143  interrupted by Ctrl-C or SIGTERM")]
-pub struct TourArguments {
+pub(crate) struct TourArguments {
     /// Output directory for the images and index.html [default: runs/TIME-ID]
     #[arg(long, value_name = "DIR")]
     pub out: Option<PathBuf>,
@@ -51,7 +51,7 @@ pub struct TourArguments {
 }
 
 /// Runs the tour. Requires a tokio runtime.
-pub async fn run(arguments: TourArguments) -> ExitCode {
+pub(crate) async fn run(arguments: TourArguments) -> ExitCode {
     match run_tour(&arguments).await {
         Ok(code) => ExitCode::from(code),
         Err(error) => {

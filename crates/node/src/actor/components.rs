@@ -9,7 +9,7 @@ use crate::state::SharedNodeState;
 use crate::transport::{FailureGate, PeerPool};
 
 /// The components and settings of a node actor.
-pub struct NodeActorComponents {
+pub(crate) struct NodeActorComponents {
     /// State shared with other threads.
     pub shared: Arc<SharedNodeState>,
     /// Keys and limits for the image workers.

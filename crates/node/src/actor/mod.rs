@@ -52,14 +52,14 @@ mod queries;
 mod report;
 mod traced;
 
-pub use components::NodeActorComponents;
-pub use queries::{GetLastContact, GetStatus, GetSyncState, PlaceJobs};
+pub(crate) use components::NodeActorComponents;
+pub(crate) use queries::{GetLastContact, GetStatus, GetSyncState, PlaceJobs};
 
 /// Peer messages are sent with `try_send` and dropped if the mailbox is full, which is equivalent to packet loss.
 const MAILBOX_CAPACITY: usize = 1024;
 
 /// The actor that drives one cluster node.
-pub struct NodeActor {
+pub(crate) struct NodeActor {
     /// Makes every decision.
     core: NodeCore,
     raft: RaftNode,
@@ -321,7 +321,7 @@ impl NodeActor {
 /// The Raft state changed.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct RaftChanged(pub RaftView);
+pub(crate) struct RaftChanged(pub RaftView);
 
 impl Handler<RaftChanged> for NodeActor {
     type Result = ();
@@ -339,7 +339,7 @@ impl Handler<RaftChanged> for NodeActor {
 /// new heartbeat and an old load report.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct HeartbeatReceived {
+pub(crate) struct HeartbeatReceived {
     pub heartbeat: Heartbeat,
     pub details: HeartbeatDetails,
     /// Arrival time, excluding any wait in the mailbox.
@@ -363,7 +363,7 @@ impl Handler<HeartbeatReceived> for NodeActor {
 /// A peer's heartbeat connection closed.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct PeerConnectionClosed(pub MemberId);
+pub(crate) struct PeerConnectionClosed(pub MemberId);
 
 impl Handler<PeerConnectionClosed> for NodeActor {
     type Result = ();
@@ -377,7 +377,7 @@ impl Handler<PeerConnectionClosed> for NodeActor {
 /// An election message from a peer.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct ElectionMessageReceived {
+pub(crate) struct ElectionMessageReceived {
     pub from: MemberId,
     pub message: ElectionMessage,
 }
@@ -416,7 +416,7 @@ impl Handler<NodeCoreInput> for NodeActor {
 /// `true` if the process should wait for the transfer, i.e. this node is the leader and a peer is reachable.
 #[derive(Message)]
 #[rtype(result = "bool")]
-pub struct StopNode(pub &'static str);
+pub(crate) struct StopNode(pub &'static str);
 
 impl Handler<StopNode> for NodeActor {
     type Result = bool;

@@ -43,13 +43,13 @@ pub struct NodeCore {
     /// Decides which node is the coordinator.
     pub election: Election,
     /// Decides which peers are suspected of failure.
-    pub liveness: FailureDetector,
+    pub(crate) liveness: FailureDetector,
     /// Decides which node runs a job.
-    pub placement: NodeLoadTable,
+    pub(crate) placement: NodeLoadTable,
     /// Decides this node's state, e.g. when it has caught up and becomes Active.
     pub recovery: NodeRecovery,
     /// Decides when this node simulates a failure.
-    pub failures: FailureInjector,
+    pub(crate) failures: FailureInjector,
     pub peers: KnownPeers,
     /// The most recently reported Raft state.
     pub raft: RaftView,
@@ -99,7 +99,7 @@ pub enum NodeCoreEffect {
 }
 
 /// The node's local measurements at one tick.
-pub struct NodeTickMeasurements {
+pub(crate) struct NodeTickMeasurements {
     /// Smoothed load, used for coordinator elections.
     pub load: NodeLoad,
     /// Instantaneous load, used for job placement.
@@ -146,7 +146,7 @@ impl NodeCore {
     }
 
     /// Whether this node is the leader and has applied an entry from its own term.
-    pub fn has_applied_own_term(&self) -> bool {
+    pub(crate) fn has_applied_own_term(&self) -> bool {
         let is_leader = self.raft.leader == Some(self.peers.me());
         let log_ends_in_own_term = self.raft.last_log.term == self.raft.term;
         let is_log_applied = self.raft.applied >= self.raft.last_log.length;
@@ -216,7 +216,7 @@ impl NodeCore {
     }
 
     /// Advances timers and feeds in the latest measurements. This is the main step of [`on_tick`](Self::on_tick).
-    pub fn tick(&mut self, now: MonotonicTime, sample: NodeTickMeasurements) -> Vec<NodeCoreEffect> {
+    pub(crate) fn tick(&mut self, now: MonotonicTime, sample: NodeTickMeasurements) -> Vec<NodeCoreEffect> {
         self.schedule.record_tick(now);
         let mut effects = self.step(now, FailureInjectorInput::Tick);
 
@@ -253,7 +253,7 @@ impl NodeCore {
     }
 
     /// Handles a change of the Raft state.
-    pub fn on_raft_change(&mut self, now: MonotonicTime, view: RaftView) -> Vec<NodeCoreEffect> {
+    pub(crate) fn on_raft_change(&mut self, now: MonotonicTime, view: RaftView) -> Vec<NodeCoreEffect> {
         self.raft = view.clone();
         let apply_progress =
             NodeRecoveryInput::Applied { applied: view.applied, own_term: self.has_applied_own_term() };
@@ -281,7 +281,7 @@ impl NodeCore {
     }
 
     /// Handles a peer's heartbeat. Must not be called during a simulated failure.
-    pub fn on_heartbeat(&mut self, now: MonotonicTime, heartbeat: Heartbeat) -> Vec<NodeCoreEffect> {
+    pub(crate) fn on_heartbeat(&mut self, now: MonotonicTime, heartbeat: Heartbeat) -> Vec<NodeCoreEffect> {
         let node = heartbeat.member.node;
         self.peers.record_heartbeat(heartbeat.clone(), now);
         // During a replacement, a node has two incarnations. Only the current one reaches the state machines.
@@ -310,7 +310,7 @@ impl NodeCore {
     }
 
     /// Handles the load report that supplements a peer's heartbeat or this node's tick. Call it after that event.
-    pub fn on_load_report(&mut self, now: MonotonicTime, member: MemberId, report: LoadReport) {
+    pub(crate) fn on_load_report(&mut self, now: MonotonicTime, member: MemberId, report: LoadReport) {
         if !self.has_failed() && self.peers.is_current_incarnation(member) {
             self.load_parts.insert(member.node, report.parts);
             self.placement.step(now, JobPlacementInput::Work(member.node, report.work));
@@ -318,7 +318,7 @@ impl NodeCore {
     }
 
     /// Breaks down each candidate's load in an election that has just ended. Omits candidates without a load report.
-    pub fn candidate_load_parts(&self, result: &ElectionResult) -> Vec<CandidateLoadParts> {
+    pub(crate) fn candidate_load_parts(&self, result: &ElectionResult) -> Vec<CandidateLoadParts> {
         let mut candidates = Vec::new();
         for CandidateStatus { member, load, .. } in &result.standings {
             if let Some(parts) = self.load_parts.get(&member.node) {

@@ -26,22 +26,22 @@ use crate::supervisor::isolate;
 /// A recovering peer's request for the coordinator, the placement table and the log index to catch up to.
 #[derive(Message)]
 #[rtype(result = "StateSyncResponse")]
-pub struct GetSyncState(pub StateSync);
+pub(crate) struct GetSyncState(pub StateSync);
 
 /// A client's request to assign announced image jobs to nodes.
 #[derive(Message)]
 #[rtype(result = "Vec<EncryptionResponse>")]
-pub struct PlaceJobs(pub JobAnnouncementBatch, pub PlacementHints);
+pub(crate) struct PlaceJobs(pub JobAnnouncementBatch, pub PlacementHints);
 
 /// Requests this node's status.
 #[derive(Message)]
 #[rtype(result = "Box<NodeStatus>")]
-pub struct GetStatus;
+pub(crate) struct GetStatus;
 
 /// Requests the time since each member's last heartbeat.
 #[derive(Message)]
 #[rtype(result = "BTreeMap<MemberId, Duration>")]
-pub struct GetLastContact;
+pub(crate) struct GetLastContact;
 
 impl Handler<GetSyncState> for NodeActor {
     type Result = MessageResult<GetSyncState>;

@@ -145,7 +145,7 @@ impl From<DataInUseError> for NodeError {
 
 impl NodeError {
     /// Wraps an operating system error.
-    pub fn system(error: io::Error) -> NodeError {
+    pub(crate) fn system(error: io::Error) -> NodeError {
         NodeError::System(error.to_string())
     }
 

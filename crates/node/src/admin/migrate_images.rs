@@ -19,10 +19,10 @@ const MAX_TRANSFERS: usize = 8;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ImageMigrationReport {
-    pub copied: u64,
+    pub(crate) copied: u64,
     /// Files that were already intact in the bucket.
-    pub present: u64,
-    pub target: BucketUrl,
+    pub(crate) present: u64,
+    pub(crate) target: BucketUrl,
 }
 
 impl fmt::Display for ImageMigrationReport {

@@ -92,7 +92,7 @@ pub enum DisasterRecoveryError {
 
 impl DisasterRecoveryError {
     /// Returns whether the error is caused by invalid usage rather than by the state of the machines.
-    pub const fn is_usage(&self) -> bool {
+    pub(crate) const fn is_usage(&self) -> bool {
         let is_caused_by_machine_state = matches!(
             self,
             DisasterRecoveryError::Lives { .. }
@@ -107,7 +107,7 @@ impl DisasterRecoveryError {
     }
 
     /// Returns whether the backup or disk is corrupt.
-    pub const fn is_corruption(&self) -> bool {
+    pub(crate) const fn is_corruption(&self) -> bool {
         matches!(
             self,
             DisasterRecoveryError::NoBackup { why: BackupError::Damaged, .. }

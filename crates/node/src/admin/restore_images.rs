@@ -39,15 +39,15 @@ impl Default for ImageRestoreOptions<'_> {
 #[non_exhaustive]
 pub struct BackupImageReport {
     /// Files that are intact in the backup.
-    pub in_backup: u64,
+    pub(crate) in_backup: u64,
     /// Files that are only in the blob directory or bucket.
-    pub in_directory: u64,
+    pub(crate) in_directory: u64,
     /// Files that are in neither place.
-    pub missing: u64,
+    pub(crate) missing: u64,
     /// The blob directory of this machine, or the URL of its bucket.
-    pub directory: PathBuf,
+    pub(crate) directory: PathBuf,
     /// The damage that was skipped.
-    pub damage: Option<String>,
+    pub(crate) damage: Option<String>,
 }
 
 impl BackupImageReport {

@@ -133,7 +133,7 @@ fn set_initial_level(level: Option<LevelFilter>) {
 }
 
 /// Applies the configured log level, unless an environment variable overrides it.
-pub fn set_log_level(level: Option<LevelFilter>) {
+pub(crate) fn set_log_level(level: Option<LevelFilter>) {
     if USES_CONFIGURED_LEVEL.load(Ordering::Relaxed) {
         log::set_max_level(level.unwrap_or(LevelFilter::Info));
     }

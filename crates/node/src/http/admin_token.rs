@@ -12,7 +12,7 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The admin token file and its cached contents.
 #[derive(Debug)]
-pub struct AdminTokenFile {
+pub(crate) struct AdminTokenFile {
     path: PathBuf,
     cached: Mutex<CachedAdminToken>,
 }

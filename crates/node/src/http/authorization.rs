@@ -62,7 +62,7 @@ pub enum SignatureCheckStage {
 
 /// Access control settings of a listener.
 #[derive(Clone, Debug)]
-pub struct HttpAccessPolicy {
+pub(crate) struct HttpAccessPolicy {
     /// The cluster name from the CA certificate.
     pub cluster: String,
     pub token: Arc<AdminTokenFile>,

@@ -28,7 +28,7 @@ const CHUNK_SIZE: usize = 64 << 10;
 const IMAGE_CHUNK_SIZE: usize = 256 << 10;
 
 /// The memory reservation of an in-flight response, released on drop.
-pub type MemoryReservationGuard = Box<dyn Send>;
+pub(crate) type MemoryReservationGuard = Box<dyn Send>;
 
 /// The unsent part of a response. A large response holds its reservation until the last chunk is sent or the client
 /// disconnects.

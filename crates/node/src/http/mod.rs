@@ -50,13 +50,13 @@ use std::time::Duration;
 use actix_web::middleware::from_fn;
 use actix_web::{App, web};
 
-pub use admin_token::AdminTokenFile;
-pub use authorization::HttpAccessPolicy;
-pub use chunked_body::MemoryReservationGuard;
+pub(crate) use admin_token::AdminTokenFile;
+pub(crate) use authorization::HttpAccessPolicy;
+pub(crate) use chunked_body::MemoryReservationGuard;
 pub use openapi::openapi_json;
-pub use server::RunningHttpServer;
-pub use share_page::serve_share_links;
-pub use standby::{StandbyState, serve_standby};
+pub(crate) use server::RunningHttpServer;
+pub(crate) use share_page::serve_share_links;
+pub(crate) use standby::{StandbyState, serve_standby};
 pub use tls::{ServerCertificate, server_config};
 
 use image_cloud_base::thread_scheduling;
@@ -64,14 +64,14 @@ use image_cloud_base::thread_scheduling;
 use crate::services::Node;
 
 /// A bound socket and its server settings.
-pub struct HttpListener {
+pub(crate) struct HttpListener {
     pub listener: TcpListener,
     pub settings: HttpServerSettings,
 }
 
 /// Settings of the HTTP server.
 #[derive(Clone, Debug)]
-pub struct HttpServerSettings {
+pub(crate) struct HttpServerSettings {
     pub access: HttpAccessPolicy,
     /// TLS configuration. `None` serves plain HTTP.
     pub tls: Option<rustls::ServerConfig>,
@@ -82,7 +82,11 @@ pub struct HttpServerSettings {
 }
 
 /// Starts one HTTP server per listener. Each runs until it is stopped. Must be called inside an actor system.
-pub fn serve(listeners: Vec<HttpListener>, node: Arc<Node>, threads: usize) -> std::io::Result<Vec<RunningHttpServer>> {
+pub(crate) fn serve(
+    listeners: Vec<HttpListener>,
+    node: Arc<Node>,
+    threads: usize,
+) -> std::io::Result<Vec<RunningHttpServer>> {
     let state = SharedAppState::new(node)?;
     let mut servers = Vec::new();
     for listener in listeners {

@@ -61,7 +61,7 @@ const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 type BoxedApp = boxed::BoxServiceFactory<AppConfig, Request, ServiceResponse, Error, ()>;
 
 /// A running server. Shut it down with [`stop`](Self::stop).
-pub struct RunningHttpServer {
+pub(crate) struct RunningHttpServer {
     handle: ServerHandle,
     /// Cloned by each connection, so the reference count tracks the open connections.
     tracker: Arc<()>,
@@ -70,7 +70,7 @@ pub struct RunningHttpServer {
 }
 
 /// Resource limits of a server. See [`HttpServerSettings`](super::HttpServerSettings).
-pub struct HttpServerLimits {
+pub(crate) struct HttpServerLimits {
     pub threads: usize,
     pub connections: u32,
     pub connection_time: Duration,

@@ -25,7 +25,7 @@ use crate::state::SharedNodeState;
 
 /// The state of a node in standby.
 #[derive(Debug)]
-pub struct StandbyState {
+pub(crate) struct StandbyState {
     /// The status reported while in standby.
     pub status: NodeStatus,
     /// Shared node state, including the event log.
@@ -39,7 +39,7 @@ pub struct StandbyState {
 }
 
 /// Starts the standby HTTP server, the counterpart of [`serve`](super::serve) for an active node.
-pub fn serve_standby(
+pub(crate) fn serve_standby(
     listener: TcpListener,
     settings: HttpServerSettings,
     standby: Arc<StandbyState>,

@@ -26,7 +26,7 @@ impl ServerCertificate {
     ///
     /// # Errors
     /// See [`new`](Self::new).
-    pub fn renew(&self, credentials: &NodeTlsCredentials) -> Result<(), rustls::Error> {
+    pub(crate) fn renew(&self, credentials: &NodeTlsCredentials) -> Result<(), rustls::Error> {
         *self.0.write() = certified_key(credentials)?;
         Ok(())
     }

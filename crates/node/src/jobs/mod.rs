@@ -7,8 +7,8 @@ mod worker_pool;
 mod workers;
 
 pub(crate) use queue::{Admission, JobStageTimes};
-pub use queue::{JobAdmissionRequest, JobQueue};
+pub(crate) use queue::{JobAdmissionRequest, JobQueue};
 pub use queue_state::LoadSample;
 pub(crate) use worker_pool::start_pool;
-pub use workers::WorkerContext;
+pub(crate) use workers::WorkerContext;
 pub(crate) use workers::random_bytes;

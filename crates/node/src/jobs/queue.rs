@@ -36,7 +36,7 @@ const BYTES_PER_MEMORY_UNIT: u64 = 1024;
 
 /// A node's job queue. Clones share the same state.
 #[derive(Clone)]
-pub struct JobQueue {
+pub(crate) struct JobQueue {
     shared: Arc<Mutex<SharedQueue>>,
     /// Notified whenever a job ends.
     job_ended: Arc<Notify>,
@@ -222,7 +222,7 @@ impl JobQueue {
 
 /// The metadata of a job, known before its image is read.
 #[derive(Clone, Debug)]
-pub struct JobAdmissionRequest {
+pub(crate) struct JobAdmissionRequest {
     /// The request ID, which retries reuse.
     pub id: RequestId,
     pub work: ImageTask,
@@ -261,7 +261,7 @@ pub(crate) struct JobStageTimes {
 /// A job with its image, ready for a worker.
 #[derive(Message)]
 #[rtype(result = "Result<CompletedJob, ProblemDetails>")]
-pub struct QueuedImageJob {
+pub(crate) struct QueuedImageJob {
     /// The guard of the job's queue slot, which wraps the job's [`Ticket`].
     pub ticket: JobPermit,
     pub work: ImageTask,
@@ -366,7 +366,7 @@ impl AdmittedJob {
 }
 
 /// Holds the memory reservation of an in-flight response.
-pub struct ResponseMemoryGuard {
+pub(crate) struct ResponseMemoryGuard {
     queue: JobQueue,
     bytes: u64,
 }
@@ -379,7 +379,7 @@ impl Drop for ResponseMemoryGuard {
 
 /// The queue slot of an admitted job. It is released on drop, whether the job completes, is discarded from the workers'
 /// mailbox or is abandoned by the client.
-pub struct JobPermit {
+pub(crate) struct JobPermit {
     queue: JobQueue,
     ticket: Ticket,
     admitted_at: MonotonicTime,

@@ -61,7 +61,7 @@ struct OpenJob {
 pub struct JobQueueState<R> {
     /// The node that owns the queue, as an input of the load formula.
     pub node: NodeId,
-    pub admission: AdmissionController<R>,
+    pub(crate) admission: AdmissionController<R>,
     /// Tracks the load that does not come from jobs: CPU starvation and added load.
     pub external_load: ExternalLoad,
     /// The CPU and memory use of the process. Both stay zero in the simulator.
@@ -199,7 +199,7 @@ impl<R: Clone> JobQueueState<R> {
     }
 
     /// Returns the time that all workers have spent on jobs, including the running ones.
-    pub fn busy_time(&self, now: MonotonicTime) -> Duration {
+    pub(crate) fn busy_time(&self, now: MonotonicTime) -> Duration {
         let start_times = self.jobs.values().filter_map(|job| job.started_at);
         let running_jobs_time: Duration = start_times.map(|started_at| now.since(started_at)).sum();
         self.ended_jobs_time + running_jobs_time

@@ -22,7 +22,7 @@ use crate::state::ClusterKeyFileCache;
 use crate::supervisor::{Supervisor, isolate};
 
 /// Keys, limits and settings shared by all workers.
-pub struct WorkerContext {
+pub(crate) struct WorkerContext {
     /// The cluster keys that encrypt the header of a sealed (encrypted) image.
     pub keys: Arc<ClusterKeyFileCache>,
     /// Unset until the node learns the cluster ID. Seal jobs fail until then.

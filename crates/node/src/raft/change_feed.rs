@@ -31,7 +31,7 @@ const MAX_OVERALLOCATION_FACTOR: usize = 4;
 /// Some of the requested changes have been evicted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("changes up to revision {after} have been compacted; hint: read the current state and watch from its revision")]
-pub struct RevisionCompacted {
+pub(crate) struct RevisionCompacted {
     /// All changes after this revision are retained. Changes at or before it may be missing.
     pub after: u64,
 }

@@ -23,7 +23,7 @@ pub struct RaftConfig {
     pub member: MemberId,
     /// Directory for the log and the snapshot, created if missing and protected by the data directory lock. The sibling
     /// file `<directory>.begun` records that this node has voted, so that a lost log is not mistaken for a first start.
-    pub directory: PathBuf,
+    pub(crate) directory: PathBuf,
     /// Leader heartbeat interval (default: 400 ms).
     pub heartbeat: Duration,
     /// Minimum time for a native Raft election to elect a leader (default: 1.6 s).
@@ -47,7 +47,7 @@ pub struct RaftConfig {
     pub keep_bytes: u64,
     /// Maximum ledger size, as measured by `Ledger::footprint_bytes` (default: 512 MiB). The whole ledger is held in
     /// memory and written to every snapshot.
-    pub ledger_bytes: u64,
+    pub(crate) ledger_bytes: u64,
     /// Size limit of the deduplication table, which caches the results of writes for retries (default: 256 MiB). Above
     /// it, new requests are rejected. Results are retained for a minute, so this supports 46,000 writes/s, more than
     /// the highest measured throughput. A full table and a full ledger still fit in one snapshot.
@@ -83,7 +83,7 @@ impl RaftConfig {
 
     /// Returns the leader lease: how long after the last contact with a leader a voter rejects other candidates, unless
     /// a quorum has declared that leader dead. A leader accepts writes only if its round trips are shorter.
-    pub fn lease(&self) -> Duration {
+    pub(crate) fn lease(&self) -> Duration {
         self.election_max / 2
     }
 }

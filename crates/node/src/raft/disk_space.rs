@@ -23,7 +23,7 @@ use crate::supervisor::Supervisor;
 const RESERVED_BYTES: u64 = 64 << 20;
 
 /// Returns the size of the reserve for a disk of `disk_bytes`.
-pub fn reserved_bytes(disk_bytes: u64) -> u64 {
+pub(crate) fn reserved_bytes(disk_bytes: u64) -> u64 {
     RESERVED_BYTES.min(disk_bytes / 4)
 }
 

@@ -73,7 +73,7 @@ pub enum LeadershipTransferError {
 
 /// Failure to hash the state.
 #[derive(Debug, Error)]
-pub enum StateHashError {
+pub(crate) enum StateHashError {
     /// Another hash is in progress. Only one runs at a time, because each occupies a CPU core.
     #[error("a state hash is already being computed; hint: retry later")]
     Busy,

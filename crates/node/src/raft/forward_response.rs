@@ -13,7 +13,7 @@ use crate::raft::error::ProposeError;
 pub struct AppliedWrite {
     pub answer: LedgerCommandResult,
     /// `None` if the caller was not a user.
-    pub keys: Option<UserPublicKeys>,
+    pub(crate) keys: Option<UserPublicKeys>,
 }
 
 /// Wire format of a [`ProposeError`].

@@ -50,7 +50,12 @@ pub(super) async fn tail_from_running_node(
 ///
 /// # Errors
 /// Returns `InvalidData` if the log is corrupt, or any underlying I/O error.
-pub fn tail_from_directory(directory: &Path, node: NodeId, limit: usize, include_all: bool) -> io::Result<LogTail> {
+pub(crate) fn tail_from_directory(
+    directory: &Path,
+    node: NodeId,
+    limit: usize,
+    include_all: bool,
+) -> io::Result<LogTail> {
     let LogDump { committed, purged, entries } = read_files(&directory.join("log"))?;
     // `purged` is the last entry that was compacted into a snapshot. If no entries remain, the log ends there.
     let last_log_id = entries.last().map(|entry: &Entry| entry.log_id).or(purged);

@@ -85,7 +85,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     }
 
     /// Returns the number of entries replicated to `member` and the length of the log. Leader only.
-    pub fn progress(&self, member: MemberId) -> Option<(u64, u64)> {
+    pub(crate) fn progress(&self, member: MemberId) -> Option<(u64, u64)> {
         let data_metrics = self.raft().data_metrics().borrow_watched().clone();
         let matched = data_metrics.replication.as_ref()?.get(&member)?;
         Some((log_position(*matched).length, log_position(data_metrics.last_log).length))
@@ -93,7 +93,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
 
     /// Adds `member` as a learner, which replicates the log but does not vote. An existing member keeps its role and
     /// only has its addresses updated. Leader only.
-    pub async fn add_learner(
+    pub(crate) async fn add_learner(
         &self,
         membership: &Membership,
         member: MemberId,
@@ -110,7 +110,11 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     ///
     /// # Errors
     /// Returns [`MembershipError::Behind`] on timeout, or [`MembershipError::NotLeader`].
-    pub async fn wait_until_caught_up(&self, member: MemberId, timeout: Duration) -> Result<(), MembershipError> {
+    pub(crate) async fn wait_until_caught_up(
+        &self,
+        member: MemberId,
+        timeout: Duration,
+    ) -> Result<(), MembershipError> {
         // The last known progress, which the error reports after a timeout.
         let mut replicated = 0;
         let mut log_length = 0;

@@ -26,8 +26,8 @@ use crate::raft::types::{Entry, LogId, SnapshotMeta, TypeConfig, Vote};
 /// reject the requests for the old one.
 #[derive(Serialize, Deserialize)]
 pub struct RaftRequestEnvelope {
-    pub from: MemberId,
-    pub to: MemberId,
+    pub(crate) from: MemberId,
+    pub(crate) to: MemberId,
     pub request: RaftRpcRequest,
 }
 
@@ -131,13 +131,13 @@ pub enum LeaderTransferRejection {
 #[derive(Serialize, Deserialize)]
 #[serde(rename = "Chunk")]
 pub struct SnapshotChunk {
-    pub vote: Vote,
-    pub meta: SnapshotMeta,
+    pub(crate) vote: Vote,
+    pub(crate) meta: SnapshotMeta,
     /// The position of `bytes` in the snapshot.
-    pub offset: u64,
+    pub(crate) offset: u64,
     /// The size of the whole snapshot in bytes.
-    pub total: u64,
-    pub bytes: OpaqueBytes,
+    pub(crate) total: u64,
+    pub(crate) bytes: OpaqueBytes,
 }
 
 impl<R: AsyncRuntime> From<AppendEntriesRequest<TypeConfig<R>>> for AppendRequest {

@@ -68,11 +68,12 @@ use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-pub use self::change_feed::RevisionCompacted;
+pub(crate) use self::change_feed::RevisionCompacted;
 pub use self::config::RaftConfig;
 use self::disk_space::DiskSpace;
-pub use self::disk_space::reserved_bytes;
-pub use self::error::{ElectionCampaignError, LeadershipTransferError, ProposeError, RaftError, StateHashError};
+pub(crate) use self::disk_space::reserved_bytes;
+pub(crate) use self::error::StateHashError;
+pub use self::error::{ElectionCampaignError, LeadershipTransferError, ProposeError, RaftError};
 pub use self::forward_response::AppliedWrite;
 pub use self::membership_changes::MembershipError;
 pub use self::network::{RaftTransport, TransportError};
@@ -105,7 +106,7 @@ use self::types::{Tokio, log_position};
 pub struct AppliedCommand {
     /// The command's position in the log.
     pub position: LogPosition,
-    pub outcome: RaftCommandOutcome,
+    pub(crate) outcome: RaftCommandOutcome,
 }
 
 /// The local Raft node, with its log and snapshot on disk. Runs on the tokio runtime that called
@@ -146,18 +147,18 @@ impl RaftNode {
 
     /// Subscribes to fatal errors. The value becomes `Some` if Raft stops unexpectedly, e.g. after a failed fsync, and
     /// the node must then exit.
-    pub fn fault(&self) -> watch::Receiver<Option<RaftError>> {
+    pub(crate) fn fault(&self) -> watch::Receiver<Option<RaftError>> {
         self.fault.clone()
     }
 
     /// Returns the current term and last log position, or `None` if Raft has stopped. Queries Raft directly because
     /// views can be stale.
-    pub async fn last_log_position(&self) -> Option<(Term, LogPosition)> {
+    pub(crate) async fn last_log_position(&self) -> Option<(Term, LogPosition)> {
         self.group.log_end().await.ok()
     }
 
     /// Returns the log position that each member has acknowledged. Empty if this node is not the leader.
-    pub fn replication_progress(&self) -> AckedLogPositions {
+    pub(crate) fn replication_progress(&self) -> AckedLogPositions {
         let receiver = self.group.raft().metrics();
         let metrics = receiver.borrow_watched();
         if metrics.state != ServerState::Leader {
@@ -168,18 +169,18 @@ impl RaftNode {
     }
 
     /// Returns the number of requests forwarded to a leader since startup.
-    pub fn forwarded_calls(&self) -> u64 {
+    pub(crate) fn forwarded_calls(&self) -> u64 {
         self.forwarded_calls.load(Ordering::Relaxed)
     }
 
     /// Returns whether this node is the leader, according to the latest Raft metrics.
-    pub fn is_leader(&self) -> bool {
+    pub(crate) fn is_leader(&self) -> bool {
         self.group.ensure_leader().is_ok()
     }
 
     /// Returns the wall-clock time according to a quorum of voters. Falls back to the local clock if no quorum has been
     /// reached since startup.
-    pub fn cluster_time(&self) -> UnixMillis {
+    pub(crate) fn cluster_time(&self) -> UnixMillis {
         self.quorum_time().unwrap_or_else(|| UnixMillis(time::unix_millis()))
     }
 
@@ -194,7 +195,7 @@ impl RaftNode {
     }
 
     /// Records the clock reading from another member's heartbeat.
-    pub fn record_clock_sample(&self, member: MemberId, peer_time: UnixMillis, received_at: MonotonicTime) {
+    pub(crate) fn record_clock_sample(&self, member: MemberId, peer_time: UnixMillis, received_at: MonotonicTime) {
         self.cluster_clock.record_reading(member, peer_time, received_at);
     }
 
@@ -215,23 +216,23 @@ impl RaftNode {
     }
 
     /// Returns the members whose clocks deviate significantly from the cluster time.
-    pub fn skewed_clocks(&self) -> Vec<ClockSkew> {
+    pub(crate) fn skewed_clocks(&self) -> Vec<ClockSkew> {
         self.cluster_clock.skewed_clocks(self.last_applied_time())
     }
 
     /// Returns the number of log fsyncs and their total duration.
-    pub fn sync_stats(&self) -> (u64, Duration) {
+    pub(crate) fn sync_stats(&self) -> (u64, Duration) {
         self.sync_timer.totals()
     }
 
     /// Waits until this node has applied every entry committed before the call. Works on both leaders and followers.
-    pub async fn read_barrier(&self) -> Result<(), ProposeError> {
+    pub(crate) async fn read_barrier(&self) -> Result<(), ProposeError> {
         forward_to_leader::read_barrier(self).await
     }
 
     /// Describes up to `limit` of the most recent log entries. Entries that only advance the ledger time are omitted
     /// unless `include_all` is set.
-    pub async fn last_entries(&self, limit: usize, include_all: bool) -> io::Result<LogTail> {
+    pub(crate) async fn last_entries(&self, limit: usize, include_all: bool) -> io::Result<LogTail> {
         log_tail::tail_from_running_node(&self.log, self.group.me().node, &self.group.view(), limit, include_all).await
     }
 
@@ -253,7 +254,7 @@ impl RaftNode {
     ///
     /// # Errors
     /// Returns [`RevisionCompacted`] if the required changes have been compacted.
-    pub fn changes_after(
+    pub(crate) fn changes_after(
         &self,
         revision: u64,
         prefix: &[u8],
@@ -263,7 +264,7 @@ impl RaftNode {
     }
 
     /// Subscribes to the latest ledger revision.
-    pub fn ledger_revision(&self) -> watch::Receiver<u64> {
+    pub(crate) fn ledger_revision(&self) -> watch::Receiver<u64> {
         self.group.machine().feed().subscribe()
     }
 
@@ -273,7 +274,7 @@ impl RaftNode {
     /// # Errors
     /// Returns [`StateHashError::Busy`] if another hash is in progress. Each one occupies a core and holds a copy of
     /// the state.
-    pub fn state_hash(&self) -> Result<(u64, [u8; 32]), StateHashError> {
+    pub(crate) fn state_hash(&self) -> Result<(u64, [u8; 32]), StateHashError> {
         let _guard = self.hash_lock.try_lock().ok_or(StateHashError::Busy)?;
         let (applied_entries, state) = {
             let applied = self.group.machine().applied();
@@ -289,7 +290,7 @@ impl RaftNode {
     }
 
     /// Returns the cluster version as applied on this node.
-    pub fn cluster_version(&self) -> ClusterVersion {
+    pub(crate) fn cluster_version(&self) -> ClusterVersion {
         self.group.machine().applied().state.cluster_version()
     }
 
@@ -304,13 +305,13 @@ impl RaftNode {
     }
 
     /// Returns the cause of `coordinator`'s election, if its record has been applied on this node.
-    pub fn election_cause(&self, coordinator: ElectedCoordinator) -> Option<ElectionCause> {
+    pub(crate) fn election_cause(&self, coordinator: ElectedCoordinator) -> Option<ElectionCause> {
         let applied = self.group.machine().applied();
         applied.state.elections().find(|result| result.coordinator == coordinator).map(|result| result.cause)
     }
 
     /// Returns how long the log has waited for an fsync to complete. Zero if none is pending.
-    pub fn disk_wait_time(&self) -> Duration {
+    pub(crate) fn disk_wait_time(&self) -> Duration {
         self.sync_timer.elapsed(time::now())
     }
 

@@ -136,12 +136,12 @@ impl ProposalQueue {
     }
 
     /// Returns whether the queue is full, in which case the next write is rejected.
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.slots.available_permits() == 0
     }
 
     /// Waits until every accepted write has completed.
-    pub async fn wait_until_drained(&self) {
+    pub(crate) async fn wait_until_drained(&self) {
         while self.in_flight_bytes.load(Ordering::Relaxed) > 0 {
             tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
         }

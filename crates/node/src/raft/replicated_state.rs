@@ -23,7 +23,7 @@ use crate::raft::types::{RaftCommand, RaftCommandOutcome};
 pub const MAX_ELECTION_HISTORY: usize = 64;
 
 /// Number of removed members retained in the state.
-pub const MAX_REMOVED_MEMBERS: usize = 1024;
+pub(crate) const MAX_REMOVED_MEMBERS: usize = 1024;
 
 /// The result of applying the log's entries in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -142,7 +142,7 @@ impl ReplicatedState {
 
     /// Records a membership change and marks departed members as removed. The first membership permanently determines
     /// the cluster ID.
-    pub fn apply_membership(&mut self, old_members: &BTreeSet<MemberId>, new_members: &BTreeSet<MemberId>) {
+    pub(crate) fn apply_membership(&mut self, old_members: &BTreeSet<MemberId>, new_members: &BTreeSet<MemberId>) {
         if self.cluster_id.is_none() {
             self.cluster_id = Some(derive_cluster_id(new_members));
         }

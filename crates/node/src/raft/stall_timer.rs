@@ -31,7 +31,7 @@ impl StallTimer {
         *self.lock_started_at() = Some(start_time);
     }
 
-    pub fn stop(&self) {
+    pub(crate) fn stop(&self) {
         *self.lock_started_at() = None;
     }
 
@@ -50,7 +50,7 @@ impl StallTimer {
     }
 
     /// Returns the number and total duration of the recorded waits.
-    pub fn totals(&self) -> (u64, Duration) {
+    pub(crate) fn totals(&self) -> (u64, Duration) {
         let recorded = self.recorded.lock();
         (recorded.count, recorded.total)
     }
@@ -73,7 +73,7 @@ impl StallTimer {
     }
 
     /// Returns the duration of the current wait, or zero if the timer is stopped.
-    pub fn elapsed(&self, now: MonotonicTime) -> Duration {
+    pub(crate) fn elapsed(&self, now: MonotonicTime) -> Duration {
         self.lock_started_at().map_or(Duration::ZERO, |started_at| now.since(started_at))
     }
 

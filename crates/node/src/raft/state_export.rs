@@ -25,9 +25,9 @@ pub struct ExportedState {
     /// Position of the last applied entry.
     pub position: LogPosition,
     /// The cluster members and their addresses.
-    pub members: BTreeMap<MemberId, MemberAddresses>,
+    pub(crate) members: BTreeMap<MemberId, MemberAddresses>,
     /// The voting members. Backups do not record roles, so in a state read from a backup, every member is a voter.
-    pub voters: BTreeSet<MemberId>,
+    pub(crate) voters: BTreeSet<MemberId>,
     state: ReplicatedState,
 }
 
@@ -40,7 +40,7 @@ impl From<AppliedState> for ExportedState {
 
 impl RaftNode {
     /// Returns a copy of the applied state. This is cheap because only a few pointers are copied.
-    pub fn replica(&self) -> ExportedState {
+    pub(crate) fn replica(&self) -> ExportedState {
         self.group().machine().applied().clone().into()
     }
 }
@@ -50,7 +50,7 @@ impl ExportedState {
     ///
     /// # Errors
     /// Fails if `state` is not a valid encoded state.
-    pub fn read(
+    pub(crate) fn read(
         position: LogPosition,
         members: BTreeMap<MemberId, MemberAddresses>,
         state: &[u8],
@@ -90,7 +90,7 @@ impl ExportedState {
     ///
     /// # Errors
     /// Returns [`RaftError::Directory`] on I/O errors.
-    pub async fn restore_as_sole_member(
+    pub(crate) async fn restore_as_sole_member(
         mut self,
         member: MemberId,
         addresses: MemberAddresses,
@@ -125,7 +125,7 @@ impl ExportedState {
     }
 
     /// Returns the cluster ID, or `None` if the cluster was never initialized.
-    pub fn cluster_id(&self) -> Option<ClusterId> {
+    pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
         self.state.cluster_id()
     }
 

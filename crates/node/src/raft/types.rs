@@ -109,7 +109,7 @@ pub type Entry = openraft::impls::Entry<CommittedTerm, Payload>;
 pub type StoredMembership = openraft::StoredMembership<CommittedTerm, RaftMembership>;
 /// The last entry and the last membership that a snapshot covers.
 pub type SnapshotMeta = openraft::SnapshotMeta<CommittedTerm, RaftMembership>;
-pub type Snapshot = openraft::Snapshot<CommittedTerm, RaftMembership, Vec<u8>>;
+pub(crate) type Snapshot = openraft::Snapshot<CommittedTerm, RaftMembership, Vec<u8>>;
 
 /// Converts the ID of a log's last entry (`None` for an empty log) into the position that elections compare.
 pub fn log_position(id: Option<LogId>) -> LogPosition {

@@ -66,7 +66,7 @@ impl RaftNode {
 
     /// Waits until every accepted write has completed. This also works after a leadership transfer, because the new
     /// leader commits the in-flight entries and replicates the commit to this node.
-    pub async fn wait_for_pending_writes(&self) {
+    pub(crate) async fn wait_for_pending_writes(&self) {
         self.proposals.wait_until_drained().await;
     }
 
@@ -81,7 +81,10 @@ impl RaftNode {
     ///
     /// # Errors
     /// A [`ProposeError`] applies to all of the writes.
-    pub async fn write_bulk(&self, writes: Vec<LedgerWriteCommand>) -> Result<Vec<LedgerCommandResult>, ProposeError> {
+    pub(crate) async fn write_bulk(
+        &self,
+        writes: Vec<LedgerWriteCommand>,
+    ) -> Result<Vec<LedgerCommandResult>, ProposeError> {
         for write in &writes {
             self.admit(write)?;
         }
@@ -93,7 +96,7 @@ impl RaftNode {
     ///
     /// # Errors
     /// Returns `NotLeader` only if no leader is known or the known leader has lost leadership.
-    pub async fn write_or_forward(&self, write: LedgerWriteCommand) -> Result<AppliedWrite, ProposeError> {
+    pub(crate) async fn write_or_forward(&self, write: LedgerWriteCommand) -> Result<AppliedWrite, ProposeError> {
         if pause::is_request_stale() {
             return Err(stale_write_error());
         }

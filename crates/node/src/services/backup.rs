@@ -20,7 +20,7 @@ use super::node_handle::Node;
 const MAX_QUEUED_CHUNKS: usize = 4;
 
 /// A backup as a stream of chunks. An error terminates the stream.
-pub type BackupStream = BoxStream<'static, io::Result<Bytes>>;
+pub(crate) type BackupStream = BoxStream<'static, io::Result<Bytes>>;
 
 /// Starts a backup of all state committed before the call, and returns it with the blobs that it references. The
 /// cluster keeps accepting commands, which are not included.

@@ -34,7 +34,7 @@ const CERTIFICATE_WARNING_WINDOW: Duration = Duration::from_secs(60 * 24 * 3600)
 const AUTO_RENEWAL_WARNING_WINDOW: Duration = Duration::from_secs(20 * 24 * 3600);
 
 /// Returns the current warnings. `auto_renews` indicates that the node renews its own certificate.
-pub fn health_warnings(
+pub(crate) fn health_warnings(
     node: NodeId,
     resources: &NodeResources,
     now_ms: u64,

@@ -51,7 +51,7 @@ const WRITE_GATE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Permits shared by all held requests. Each takes one, plus one per 16 KiB written, so at most 1,024 requests and 16
 /// MiB are held.
-pub const HELD_REQUEST_PERMITS: usize = 1024;
+pub(crate) const HELD_REQUEST_PERMITS: usize = 1024;
 
 /// Bytes of write payload per permit.
 const BYTES_PER_PERMIT: usize = 16 << 10;
@@ -71,7 +71,7 @@ const MAX_CLOCK_LAG_MS: u64 = 2 * IDLE_TICK_INTERVAL_MS;
 
 /// This node's access to the replicated ledger. Clones share the same state.
 #[derive(Clone)]
-pub struct LedgerService {
+pub(crate) struct LedgerService {
     pub raft: RaftNode,
     /// State published by the node actor.
     pub shared: Arc<SharedNodeState>,
@@ -94,7 +94,7 @@ enum LeaderForwardingPolicy {
 
 /// A read query on the key-value store.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum KvQuery {
+pub(crate) enum KvQuery {
     Key(Bytes),
     /// A page of the keys that start with `prefix`, in key order.
     Prefix {
@@ -106,7 +106,7 @@ pub enum KvQuery {
 
 /// The entries that match a query, and the ledger position at which they were read.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KvQueryResult {
+pub(crate) struct KvQueryResult {
     /// Number of log entries applied at the time of the read.
     pub commit: u64,
     pub revision: u64,

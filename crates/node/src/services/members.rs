@@ -108,7 +108,7 @@ const PRECONDITION_FAILED: u16 = 412;
 
 /// Lists and changes the cluster membership. Clones share the same state.
 #[derive(Clone)]
-pub struct MembershipService {
+pub(crate) struct MembershipService {
     /// The node actor, which tracks each member's last heartbeat.
     pub node: Addr<NodeActor>,
     /// Access to Raft and the current leader.

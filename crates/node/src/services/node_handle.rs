@@ -50,7 +50,7 @@ const RETRY_AFTER_MS: u64 = 20;
 const HASH_RETRY_AFTER_MS: u64 = 200;
 
 /// The handle through which requests reach a running node.
-pub struct Node {
+pub(crate) struct Node {
     pub actor: Addr<NodeActor>,
     /// The queue of image jobs.
     pub desk: JobQueue,
@@ -73,7 +73,7 @@ pub struct Node {
 
 /// The base URL of share links.
 #[derive(Clone, Debug)]
-pub struct ShareLinkBaseUrl {
+pub(crate) struct ShareLinkBaseUrl {
     /// The part of a share link that precedes `#` and the secret.
     pub address: String,
     /// Whether this is the configured public address rather than the loopback default.
@@ -101,7 +101,7 @@ pub enum ReadinessKind {
 
 /// Request limits that are enforced before the body is read.
 #[derive(Clone, Copy, Debug)]
-pub struct RequestLimits {
+pub(crate) struct RequestLimits {
     /// Maximum size of an original image.
     pub original_bytes: u64,
     pub upload_time: Duration,

@@ -66,7 +66,7 @@ const MAX_LEASE_TTL: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// Manages users and their rights to images. Clones share the same state.
 #[derive(Clone)]
-pub struct RightsService {
+pub(crate) struct RightsService {
     pub ledger: LedgerService,
     /// Provides the cluster keys and cluster ID.
     pub tools: Arc<WorkerContext>,

@@ -6,7 +6,7 @@ use image_cloud_base::protocol::user::SignatureKeyAndTime;
 
 /// An unverified signature from the request headers. The handler that reads the body checks the body hash.
 #[derive(Clone, Debug)]
-pub struct UnverifiedSignature {
+pub(crate) struct UnverifiedSignature {
     pub authorization: AuthorizationHeader,
     pub id: RequestId,
     pub method: String,
@@ -16,7 +16,7 @@ pub struct UnverifiedSignature {
 
 /// A user whose signature has been verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AuthenticatedUser {
+pub(crate) struct AuthenticatedUser {
     pub user: UserId,
     /// The signature metadata that is written to the log. When the entry is applied, it is checked against the user's
     /// keys and the entry's timestamp.
@@ -26,7 +26,7 @@ pub struct AuthenticatedUser {
 
 /// The header of a sealed image, and the user who sent it.
 #[derive(Clone, Debug)]
-pub struct SignedImageHeader {
+pub(crate) struct SignedImageHeader {
     pub signer: AuthenticatedUser,
     pub header: Vec<u8>,
 }

@@ -38,7 +38,7 @@ const NO_SIGNATURE: Option<SignatureKeyAndTime> = None;
 
 /// Selects the users to list.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum UserFilter {
+pub(crate) enum UserFilter {
     Named(String),
     Id(UserId),
     /// A page of users in ID order, starting after this ID.

@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 
 /// Maximum age of the cached keys when opening a header. An image may still open for this long after its key is
 /// retired.
-pub const KEY_CACHE_TTL: Duration = Duration::from_millis(100);
+pub(crate) const KEY_CACHE_TTL: Duration = Duration::from_millis(100);
 
 /// The cluster keys from a directory. They are reloaded whenever either key file changes, so rotating or retiring a key
 /// requires no signal.
@@ -28,7 +28,7 @@ pub const KEY_CACHE_TTL: Duration = Duration::from_millis(100);
 /// Checking the files takes a few microseconds. That is negligible for sealing, which always checks. It would be 2.5%
 /// of the cost of a view, so views accept keys checked within [`KEY_CACHE_TTL`].
 #[derive(Debug)]
-pub struct ClusterKeyFileCache {
+pub(crate) struct ClusterKeyFileCache {
     directory: PathBuf,
     cached: Mutex<CachedClusterKeys>,
 }

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 const CAPACITY: usize = 1024;
 
 #[derive(Debug)]
-pub struct EventLog {
+pub(crate) struct EventLog {
     node: NodeId,
     ring: Mutex<EventRingBuffer>,
 }

@@ -8,5 +8,6 @@ pub(crate) mod worker_limit;
 
 pub mod quorum;
 
-pub use cluster_keys::{ClusterKeyFileCache, KEY_CACHE_TTL};
-pub use shared::{NodeLeadershipView, SharedNodeState};
+pub(crate) use cluster_keys::{ClusterKeyFileCache, KEY_CACHE_TTL};
+pub use shared::NodeLeadershipView;
+pub(crate) use shared::SharedNodeState;

@@ -32,15 +32,15 @@ use crate::console;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodeLeadershipView {
     /// The state reported to clients.
-    pub state: NodeState,
-    pub term: Term,
+    pub(crate) state: NodeState,
+    pub(crate) term: Term,
     /// The confirmed coordinator, if one is known.
-    pub coordinator: Option<ElectedCoordinator>,
+    pub(crate) coordinator: Option<ElectedCoordinator>,
 }
 
 /// State that the node actor shares with other threads.
 #[derive(Debug)]
-pub struct SharedNodeState {
+pub(crate) struct SharedNodeState {
     /// This node's ID and incarnation.
     pub member: MemberId,
     /// The node's HTTP address.

@@ -48,7 +48,7 @@ pub enum DialError {
 
 impl DialError {
     /// Returns whether the error needs operator action, such as fixing the configuration or upgrading a binary.
-    pub fn is_misconfiguration(&self) -> bool {
+    pub(crate) fn is_misconfiguration(&self) -> bool {
         match self {
             DialError::NoAddress(_) => true,
             DialError::Unwelcome { refusal, .. } => {
@@ -73,10 +73,10 @@ impl DialError {
 /// A connection that has completed the handshake.
 #[derive(Debug)]
 pub struct OutboundPeerConnection {
-    pub reader: FrameReader<ReadHalf<PeerTlsStream>>,
-    pub writer: WriteHalf<PeerTlsStream>,
+    pub(crate) reader: FrameReader<ReadHalf<PeerTlsStream>>,
+    pub(crate) writer: WriteHalf<PeerTlsStream>,
     /// The peer's identity, addresses and log position from the handshake.
-    pub introduction: HandshakeNodeStatus,
+    pub(crate) introduction: HandshakeNodeStatus,
 }
 
 /// The node to connect to.

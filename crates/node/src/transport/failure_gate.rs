@@ -29,12 +29,12 @@ impl FailureGate {
     }
 
     /// Returns whether the node is isolated.
-    pub fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         *self.closed.borrow()
     }
 
     /// Waits until the gate is open.
-    pub async fn wait_until_open(&self) {
+    pub(crate) async fn wait_until_open(&self) {
         // `self` owns the sender, so this cannot fail.
         let _ = self.closed.subscribe().wait_for(|closed| !*closed).await;
     }

@@ -86,7 +86,7 @@ impl NetworkFaults {
     }
 
     /// Replaces the set of peers after a membership change. Remaining peers keep their faults.
-    pub fn set_peers(&self, peers: impl IntoIterator<Item = NodeId>) {
+    pub(crate) fn set_peers(&self, peers: impl IntoIterator<Item = NodeId>) {
         let mut table = self.lock_table();
         table.set_peers(peers);
         self.shared.has_faults.store(!table.active_faults().is_empty(), Ordering::Release);
@@ -96,7 +96,7 @@ impl NetworkFaults {
     ///
     /// # Errors
     /// Returns [`InvalidLinkFaultError`] without changing anything if a fault is invalid.
-    pub fn replace(&self, faults: &[NetworkLinkFault]) -> Result<(), InvalidLinkFaultError> {
+    pub(crate) fn replace(&self, faults: &[NetworkLinkFault]) -> Result<(), InvalidLinkFaultError> {
         let mut table = self.lock_table();
         table.replace(faults)?;
         self.shared.has_faults.store(!table.active_faults().is_empty(), Ordering::Release);
@@ -104,28 +104,28 @@ impl NetworkFaults {
     }
 
     /// Returns the active faults.
-    pub fn active_faults(&self) -> Vec<NetworkLinkFault> {
+    pub(crate) fn active_faults(&self) -> Vec<NetworkLinkFault> {
         self.lock_table().active_faults()
     }
 
     /// Returns whether messages from `peer` must be dropped.
-    pub fn is_inbound_cut(&self, peer: NodeId) -> bool {
+    pub(crate) fn is_inbound_cut(&self, peer: NodeId) -> bool {
         self.has_faults() && self.lock_table().is_cut(peer, MessageDirection::In)
     }
 
     /// Returns whether messages to `peer` must be dropped.
-    pub fn is_outbound_cut(&self, peer: NodeId) -> bool {
+    pub(crate) fn is_outbound_cut(&self, peer: NodeId) -> bool {
         self.has_faults() && self.lock_table().is_cut(peer, MessageDirection::Out)
     }
 
     /// Returns whether the link is cut in either direction, which blocks both new connections and request/response
     /// exchanges.
-    pub fn is_cut(&self, peer: NodeId) -> bool {
+    pub(crate) fn is_cut(&self, peer: NodeId) -> bool {
         self.is_inbound_cut(peer) || self.is_outbound_cut(peer)
     }
 
     /// Waits until this node simulates no failure (`gate` is open) and the link to `peer` is not cut.
-    pub async fn wait_until_healed(&self, gate: &FailureGate, peer: NodeId) {
+    pub(crate) async fn wait_until_healed(&self, gate: &FailureGate, peer: NodeId) {
         while gate.is_closed() || self.is_cut(peer) {
             tokio::time::sleep(HEAL_POLL_INTERVAL).await;
         }
@@ -152,7 +152,7 @@ impl NetworkFaults {
 /// Applies link faults to a connection's outbound frames by passing, delaying or dropping each one. Preserves order, as
 /// TCP does.
 #[derive(Debug)]
-pub struct FaultInjector {
+pub(crate) struct FaultInjector {
     faults: NetworkFaults,
     peer: NodeId,
     /// The delayed frames in sending order, each with the time at which it is due.

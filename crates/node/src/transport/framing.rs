@@ -18,7 +18,7 @@ use crate::transport::tls_error::{PeerTlsFailure, TlsHandshakeError};
 
 /// Time allowed from a frame's first byte to its last, on top of its transfer time. Protects against peers that trickle
 /// data.
-pub const FRAME_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const FRAME_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Bounds for a single read. The buffer grows with the data received, not with the length prefix.
 const MIN_READ_BYTES: usize = 4 * 1024;
@@ -81,7 +81,7 @@ impl From<TlsHandshakeError> for PeerProtocolError {
 
 /// A buffered frame reader. All methods are cancel safe, because received data stays in the buffer.
 #[derive(Debug)]
-pub struct FrameReader<R> {
+pub(crate) struct FrameReader<R> {
     stream: R,
     buffer: Vec<u8>,
     /// Arrival time of the first byte of the incomplete frame.
@@ -203,7 +203,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
 ///
 /// # Errors
 /// Returns [`CodecError`] if the message is too large.
-pub fn encode_frame<T: Serialize>(message: &T) -> Result<Vec<u8>, CodecError> {
+pub(crate) fn encode_frame<T: Serialize>(message: &T) -> Result<Vec<u8>, CodecError> {
     let mut frame = vec![0; PREFIX_BYTES];
     codec::encode_into(message, &mut frame)?;
     let length = frame.len() - PREFIX_BYTES;
@@ -217,7 +217,7 @@ pub fn encode_frame<T: Serialize>(message: &T) -> Result<Vec<u8>, CodecError> {
 ///
 /// # Errors
 /// Returns `TimedOut` or the socket error.
-pub async fn write_with_timeout<W: AsyncWrite + Unpin>(
+pub(crate) async fn write_with_timeout<W: AsyncWrite + Unpin>(
     stream: &mut W,
     bytes: &[u8],
     timeout: Duration,

@@ -31,7 +31,7 @@ pub enum OwnMembershipStatus {
 }
 
 impl OwnMembershipStatus {
-    pub fn stale_data(self) -> Option<StaleData> {
+    pub(crate) fn stale_data(self) -> Option<StaleData> {
         if let OwnMembershipStatus::OldCopy(stale_data) = self { Some(stale_data) } else { None }
     }
 }

@@ -33,7 +33,7 @@ impl NetworkInterface {
 }
 
 /// Returns this machine's private IPv4 addresses on the LAN. Empty if it is not on one.
-pub fn addresses() -> Vec<IpAddr> {
+pub(crate) fn addresses() -> Vec<IpAddr> {
     select_lan_addresses(interfaces(), &default_route())
 }
 
@@ -158,7 +158,7 @@ fn select_plausible(ranked: &[Candidate]) -> Vec<IpAddr> {
 
 /// Returns the address at which other computers, such as `peers`, most likely reach this machine. `None` if it is
 /// offline.
-pub fn address_toward(peers: &[IpAddr]) -> Option<IpAddr> {
+pub(crate) fn address_toward(peers: &[IpAddr]) -> Option<IpAddr> {
     let default_source = route_source(INTERNET_ADDRESS);
     // Prefer the address of an interface that has its own route to one of the peers.
     for peer in peers {

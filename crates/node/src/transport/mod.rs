@@ -92,7 +92,7 @@ const FORWARDED_REQUESTS: PeerTrafficClass = PeerTrafficClass::Raft(RaftConnecti
 
 /// Time within which a peer's host must respond. It exceeds the leader's default lease, because a cluster cannot
 /// work with round trips longer than that anyway.
-pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Time within which a connection must be authenticated.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = DialTimeouts::patient(CONNECT_TIMEOUT).total;
@@ -212,7 +212,7 @@ impl PeerPool {
     ///
     /// # Errors
     /// Fails if the node is unreachable, is not `to`, or does not support `version`.
-    pub async fn identify(
+    pub(crate) async fn identify(
         &self,
         to: NodeId,
         address: HostAndPort,
@@ -226,13 +226,13 @@ impl PeerPool {
     }
 
     /// Returns the incarnation and addresses from the last successful handshake with `node`.
-    pub fn peer_identity(&self, node: NodeId) -> Option<(MemberId, MemberAddresses)> {
+    pub(crate) fn peer_identity(&self, node: NodeId) -> Option<(MemberId, MemberAddresses)> {
         self.shared.dialer.registry.identity(node)
     }
 
     /// Returns the error from the last connection attempt to the current incarnation of `node`, or `None` if it
     /// succeeded.
-    pub fn last_dial_error(&self, node: NodeId) -> Option<String> {
+    pub(crate) fn last_dial_error(&self, node: NodeId) -> Option<String> {
         let peers = self.shared.read_peers();
         let entry = peers.get(MessageDestination::Node(node))?;
         entry.peer.dial_error.lock().clone()
@@ -240,7 +240,7 @@ impl PeerPool {
 
     /// Subscribes to the set of members that have lost their data: they were replaced by another incarnation or are
     /// running on stale data.
-    pub fn lost_members(&self) -> watch::Receiver<BTreeSet<MemberId>> {
+    pub(crate) fn lost_members(&self) -> watch::Receiver<BTreeSet<MemberId>> {
         self.shared.dialer.registry.lost_members()
     }
 
@@ -251,7 +251,7 @@ impl PeerPool {
     }
 
     /// Marks this node's data as stale, as detected by a previous run.
-    pub fn mark_stale(&self, stale_data: StaleData) {
+    pub(crate) fn mark_stale(&self, stale_data: StaleData) {
         self.shared.dialer.registry.report_status(OwnMembershipStatus::OldCopy(stale_data));
     }
 
@@ -336,7 +336,7 @@ impl PeerPool {
 
     /// Mutes or unmutes heartbeats. A muted node sends about one per second. A leader without a quorum mutes itself so
     /// that the other nodes can elect a new one. Other messages are unaffected.
-    pub fn set_muted(&self, is_muted: bool) {
+    pub(crate) fn set_muted(&self, is_muted: bool) {
         self.shared.throttle.lock().set_muted(time::now(), is_muted);
     }
 
@@ -372,7 +372,7 @@ impl PeerPool {
     }
 
     /// Forwards a membership change to the leader. The request and response are JSON.
-    pub async fn forward_membership_change(
+    pub(crate) async fn forward_membership_change(
         &self,
         to: NodeId,
         request: Vec<u8>,
@@ -401,7 +401,7 @@ impl PeerPool {
     }
 
     /// Sends a blob request to a peer.
-    pub async fn blob_request(
+    pub(crate) async fn blob_request(
         &self,
         to: MemberId,
         request: BlobRequest,
@@ -419,7 +419,7 @@ impl PeerPool {
 
     /// Returns the addresses that `member` advertises, provided it was last reached at the advertised node protocol
     /// address.
-    pub fn verified_addresses(&self, member: MemberId) -> Option<MemberAddresses> {
+    pub(crate) fn verified_addresses(&self, member: MemberId) -> Option<MemberAddresses> {
         let (last_seen, addresses) = self.shared.dialer.registry.identity(member.node)?;
         let peers = self.shared.read_peers();
         let entry = peers.get_exact(member)?;
@@ -428,7 +428,7 @@ impl PeerPool {
     }
 
     /// Checks whether a peer's port accepts connections, without sending any data. Always times out over a cut link.
-    pub async fn probe(&self, to: NodeId, timeout: Duration) -> PortProbeOutcome {
+    pub(crate) async fn probe(&self, to: NodeId, timeout: Duration) -> PortProbeOutcome {
         let address = {
             let peers = self.shared.read_peers();
             peers.get(MessageDestination::Node(to)).map(|entry| entry.peer.addresses.current())
@@ -458,7 +458,7 @@ impl PeerPool {
         }
     }
 
-    pub fn faults(&self) -> &NetworkFaults {
+    pub(crate) fn faults(&self) -> &NetworkFaults {
         &self.shared.faults
     }
 

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::transport::framing::FrameReader;
-pub use crate::transport::tls_error::{PeerTlsFailure, TlsHandshakeError};
+pub use crate::transport::tls_error::PeerTlsFailure;
+pub(crate) use crate::transport::tls_error::TlsHandshakeError;
 use image_cloud_base::config::secrets::{NodeTlsCredentials, node_name, parse_node_name};
 use image_cloud_base::id::NodeId;
 use image_cloud_base::time::unix_millis;
@@ -30,7 +31,7 @@ use webpki::EndEntityCert;
 const HANDSHAKE_RECORD: u8 = 0x16;
 
 /// An authenticated connection to or from another node.
-pub type PeerTlsStream = TlsStream<TcpStream>;
+pub(crate) type PeerTlsStream = TlsStream<TcpStream>;
 
 /// TLS configuration for a node's inbound and outbound connections. Clones share the session cache, which speeds up
 /// reconnects, and see certificate renewals.
@@ -56,14 +57,14 @@ impl fmt::Debug for NodeTlsConfig {
 }
 
 /// An inbound connection with a verified client certificate.
-pub struct AuthenticatedStream {
+pub(crate) struct AuthenticatedStream {
     pub stream: PeerTlsStream,
     /// The node that the certificate identifies.
     pub node: NodeId,
 }
 
 /// An inbound connection that failed the TLS handshake.
-pub struct FailedTlsConnection {
+pub(crate) struct FailedTlsConnection {
     pub why: TlsHandshakeError,
     /// The socket, if the peer has yet to read the TLS alert.
     pub stream: Option<TcpStream>,
@@ -130,7 +131,7 @@ impl NodeTlsConfig {
     ///
     /// # Errors
     /// See [`new`](Self::new).
-    pub fn renew(&self, credentials: &NodeTlsCredentials) -> Result<(), rustls::Error> {
+    pub(crate) fn renew(&self, credentials: &NodeTlsCredentials) -> Result<(), rustls::Error> {
         let renewed = NodeTlsConfig::new(credentials)?.state();
         *self.state.write() = renewed;
         Ok(())
@@ -141,7 +142,7 @@ impl NodeTlsConfig {
     }
 
     /// Performs the TLS handshake on an outbound connection. Fails if the peer is not node `to`.
-    pub async fn connect(&self, to: NodeId, stream: TcpStream) -> Result<PeerTlsStream, TlsHandshakeError> {
+    pub(crate) async fn connect(&self, to: NodeId, stream: TcpStream) -> Result<PeerTlsStream, TlsHandshakeError> {
         let name = ServerName::try_from(node_name(to, &self.cluster))
             .map_err(|error| PeerTlsFailure::Other(error.to_string()))?;
         Ok(self.state().connector.connect(name, stream).await?.into())
@@ -149,7 +150,7 @@ impl NodeTlsConfig {
 
     /// Performs the TLS handshake on an inbound connection and identifies the peer. Returns `None` if the peer
     /// disconnects without sending data, as probes do.
-    pub async fn accept(&self, stream: TcpStream) -> Result<Option<AuthenticatedStream>, FailedTlsConnection> {
+    pub(crate) async fn accept(&self, stream: TcpStream) -> Result<Option<AuthenticatedStream>, FailedTlsConnection> {
         let reject = |error: TlsHandshakeError| FailedTlsConnection { why: error, stream: None };
         let mut buffer = [0; 4];
         let prefix = match stream.peek(&mut buffer).await {

@@ -90,7 +90,7 @@ fn certificate_failure(error: &CertificateError) -> PeerTlsFailure {
 
 impl PeerTlsFailure {
     /// Extracts the TLS failure from an I/O error, if rustls caused it.
-    pub fn from_io_error(error: &io::Error) -> Option<PeerTlsFailure> {
+    pub(crate) fn from_io_error(error: &io::Error) -> Option<PeerTlsFailure> {
         let inner: &(dyn Error + 'static) = error.get_ref()?;
         inner.downcast_ref::<rustls::Error>().map(PeerTlsFailure::from)
     }
@@ -98,7 +98,7 @@ impl PeerTlsFailure {
 
 /// A failed TLS handshake.
 #[derive(Debug, Error)]
-pub enum TlsHandshakeError {
+pub(crate) enum TlsHandshakeError {
     /// The peer could not be authenticated.
     #[error(transparent)]
     Fault(#[from] PeerTlsFailure),

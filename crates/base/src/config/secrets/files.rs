@@ -79,7 +79,7 @@ impl SecretDirectory {
     ///
     /// # Errors
     /// Returns [`SecretsError::Missing`] if the file does not exist.
-    pub fn existing_path(&self, name: &str) -> Result<PathBuf, SecretsError> {
+    pub(crate) fn existing_path(&self, name: &str) -> Result<PathBuf, SecretsError> {
         let path = self.path(name);
         if path.exists() { Ok(path) } else { Err(SecretsError::Missing { path }) }
     }

@@ -22,16 +22,19 @@ use std::time::Duration;
 
 pub use system::{
     DIRECTORY_LOCK_FILE, copy_permissions, create_new_private_directory, create_private_directories,
-    create_private_file, describe_mode, evict_from_cache, exchange, file_id, file_mode, file_version, is_stream,
-    link_directory, open_directory_lock, open_file_id, open_private_file, os_string_from_bytes, ownership_hint,
-    path_mode, preallocate, read_exact_at, remove_file, rename, restrict_directory, restrict_hint, restrict_tree_hint,
-    set_mode, sync_data, sync_file, touch, try_sync_directory, user_data_directory, write_all_at,
+    create_private_file, evict_from_cache, exchange, file_id, file_version, is_stream, link_directory,
+    open_directory_lock, os_string_from_bytes, ownership_hint, path_mode, preallocate, read_exact_at, remove_file,
+    rename, restrict_hint, set_mode, sync_data, sync_file, touch, try_sync_directory, user_data_directory,
+    write_all_at,
+};
+pub(crate) use system::{
+    describe_mode, file_mode, open_file_id, open_private_file, restrict_directory, restrict_tree_hint,
 };
 
 /// The mode of a directory that only its owner can access.
 pub const PRIVATE_DIRECTORY_MODE: u32 = 0o700;
 /// The mode of a file that only its owner can access.
-pub const PRIVATE_FILE_MODE: u32 = 0o600;
+pub(crate) const PRIVATE_FILE_MODE: u32 = 0o600;
 
 /// Whether every file in a directory must be closed before the directory can be renamed.
 pub const OPEN_FILES_PREVENT_DIRECTORY_RENAME: bool = cfg!(windows);
@@ -97,7 +100,7 @@ pub fn disk_space(path: &Path) -> io::Result<DiskSpace> {
 }
 
 /// Whether `mode` admits nobody but the owner.
-pub const fn is_private_mode(mode: u32) -> bool {
+pub(crate) const fn is_private_mode(mode: u32) -> bool {
     mode & 0o077 == 0
 }
 

@@ -33,7 +33,7 @@ pub fn create_private_file(path: &Path) -> io::Result<File> {
 }
 
 /// Opens a file for reading and writing. If it is missing, creates it accessible only to this user.
-pub fn open_private_file(path: &Path) -> io::Result<File> {
+pub(crate) fn open_private_file(path: &Path) -> io::Result<File> {
     OpenOptions::new().create(true).truncate(false).read(true).write(true).mode(PRIVATE_FILE_MODE).open(path)
 }
 
@@ -47,7 +47,7 @@ pub fn open_directory_lock(path: &Path) -> io::Result<File> {
 }
 
 /// Revokes other users' access to a directory. Some file systems silently ignore this.
-pub fn restrict_directory(path: &Path) -> io::Result<()> {
+pub(crate) fn restrict_directory(path: &Path) -> io::Result<()> {
     set_mode(path, fs::metadata(path)?.mode() & !0o077)
 }
 
@@ -58,7 +58,7 @@ pub fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
 
 /// Returns the permission bits. The setuid, setgid and sticky bits are left out, because even a private directory may
 /// have one: it inherits the setgid bit, and `chmod 700` does not clear it.
-pub fn file_mode(file: &File) -> io::Result<u32> {
+pub(crate) fn file_mode(file: &File) -> io::Result<u32> {
     let metadata = file.metadata()?;
     // Nobody else can open an anonymous pipe, although macOS reports mode 0660.
     let is_anonymous_pipe = metadata.file_type().is_fifo() && metadata.nlink() == 0;
@@ -71,7 +71,7 @@ pub fn path_mode(path: &Path) -> io::Result<u32> {
 }
 
 /// Names the permissions in an error message.
-pub fn describe_mode(mode: u32) -> String {
+pub(crate) fn describe_mode(mode: u32) -> String {
     format!("permissions {mode:04o}")
 }
 
@@ -81,7 +81,7 @@ pub fn restrict_hint(path: &Path, mode: u32) -> String {
 }
 
 /// Tells the user how to make a directory and everything in it private.
-pub fn restrict_tree_hint(directory: &Path) -> String {
+pub(crate) fn restrict_tree_hint(directory: &Path) -> String {
     // Joining "" appends a slash, without which macOS would not follow a link to the directory.
     chmod_hint("-R go-rwx", &directory.join(""))
 }
@@ -134,7 +134,7 @@ pub fn file_id(path: &Path) -> io::Result<FileId> {
 }
 
 /// Identifies an open file. Only Windows needs the path at which it was opened.
-pub fn open_file_id(file: &File, _path: &Path) -> io::Result<FileId> {
+pub(crate) fn open_file_id(file: &File, _path: &Path) -> io::Result<FileId> {
     Ok(id_from_metadata(&file.metadata()?))
 }
 

@@ -77,7 +77,7 @@ pub fn create_private_file(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-pub fn open_private_file(path: &Path) -> io::Result<File> {
+pub(crate) fn open_private_file(path: &Path) -> io::Result<File> {
     retry_while_in_use(|| open_or_create_private_file(path))
 }
 
@@ -99,7 +99,7 @@ fn open_or_create_private_file(path: &Path) -> io::Result<File> {
     }
 }
 
-pub fn restrict_directory(path: &Path) -> io::Result<()> {
+pub(crate) fn restrict_directory(path: &Path) -> io::Result<()> {
     set_mode(path, PRIVATE_DIRECTORY_MODE)
 }
 
@@ -124,7 +124,7 @@ fn apply_access_list(file: &mut File, list: &str, mode: u32) -> io::Result<()> {
 }
 
 /// Returns the private mode if the access list is private, and otherwise a mode that admits everybody.
-pub fn file_mode(file: &File) -> io::Result<u32> {
+pub(crate) fn file_mode(file: &File) -> io::Result<u32> {
     // A pipe or the console stores nothing that another user could read later, so it counts as private.
     if !winapi_util::file::typ(file)?.is_disk() {
         return Ok(PRIVATE_FILE_MODE);
@@ -142,7 +142,7 @@ pub fn path_mode(path: &Path) -> io::Result<u32> {
     file_mode(&open_with_access(path, READ_CONTROL)?)
 }
 
-pub fn describe_mode(_mode: u32) -> String {
+pub(crate) fn describe_mode(_mode: u32) -> String {
     "permissions".to_owned()
 }
 
@@ -150,7 +150,7 @@ pub fn restrict_hint(path: &Path, mode: u32) -> String {
     icacls_hint(path, if mode == PRIVATE_DIRECTORY_MODE { sddl::Scope::Directory } else { sddl::Scope::File })
 }
 
-pub fn restrict_tree_hint(directory: &Path) -> String {
+pub(crate) fn restrict_tree_hint(directory: &Path) -> String {
     icacls_hint(directory, sddl::Scope::Tree)
 }
 
@@ -227,7 +227,7 @@ pub fn file_id(path: &Path) -> io::Result<FileId> {
     open_file_id(&file, path)
 }
 
-pub fn open_file_id(file: &File, path: &Path) -> io::Result<FileId> {
+pub(crate) fn open_file_id(file: &File, path: &Path) -> io::Result<FileId> {
     let information = winapi_util::file::information(file)?;
     let key = FileKey::from_windows_index(information.file_index(), path)?;
     Ok(FileId { device: information.volume_serial_number(), key })

@@ -21,7 +21,7 @@ pub struct RetryBudget {
 }
 
 impl RetryBudget {
-    pub fn record_success(&mut self) {
+    pub(crate) fn record_success(&mut self) {
         self.debt = self.debt.saturating_sub(1);
     }
 
@@ -39,7 +39,7 @@ impl RetryBudget {
         self.debt <= max_spent_attempts * CALLS_PER_ATTEMPT
     }
 
-    pub fn spend(&mut self) {
+    pub(crate) fn spend(&mut self) {
         debug_assert!(self.allows_hedge(), "the budget is never overdrawn");
         self.debt += CALLS_PER_ATTEMPT;
     }
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     impl RetryBudget {
-        pub fn try_spend(&mut self) -> bool {
+        pub(crate) fn try_spend(&mut self) -> bool {
             let is_allowed = self.allows_hedge();
             if is_allowed {
                 self.spend();

@@ -54,7 +54,7 @@ impl LinkStatus {
 }
 
 impl ClientCore {
-    pub fn link_status(&self, now: MonotonicTime) -> LinkStatus {
+    pub(crate) fn link_status(&self, now: MonotonicTime) -> LinkStatus {
         LinkStatus {
             uploaded: self.nodes.all.iter().map(|node| node.link.uploaded).sum(),
             downloaded: self.nodes.all.iter().map(|node| node.link.downloaded).sum(),
@@ -66,7 +66,7 @@ impl ClientCore {
     }
 
     /// The number of workers that the Active nodes have reported.
-    pub fn workers(&self) -> usize {
+    pub(crate) fn workers(&self) -> usize {
         self.nodes.active().map(|(_, node)| node.report.workers as usize).sum()
     }
 

@@ -158,10 +158,10 @@ pub struct CallOutcome {
 #[derive(Clone, Debug)]
 pub struct CallFailure {
     /// The node that caused the error, or `None` if the error concerns all nodes.
-    pub url: Option<NodeUrl>,
-    pub error: NodeRequestError,
+    pub(crate) url: Option<NodeUrl>,
+    pub(crate) error: NodeRequestError,
     /// Whether an attempt may have been applied.
-    pub outcome_unknown: bool,
+    pub(crate) outcome_unknown: bool,
 }
 
 /// The source of a placement decision.

@@ -146,7 +146,7 @@ impl ClientCore {
     }
 
     /// Adds a node. If its ID is known, this replaces its earlier address.
-    pub fn add_node(&mut self, address: &NodeAddress) {
+    pub(crate) fn add_node(&mut self, address: &NodeAddress) {
         for node in &mut self.nodes.all {
             let is_same_node = address.node.is_some() && node.id == address.node;
             if is_same_node {
@@ -164,13 +164,13 @@ impl ClientCore {
         }
     }
 
-    pub fn set_id(&mut self, url: &str, id: NodeId) {
+    pub(crate) fn set_id(&mut self, url: &str, id: NodeId) {
         if let Some(index) = self.nodes.find(url) {
             self.nodes[index].id = Some(id);
         }
     }
 
-    pub fn addresses(&self) -> Vec<NodeAddress> {
+    pub(crate) fn addresses(&self) -> Vec<NodeAddress> {
         self.nodes.listed().map(|(_, node)| NodeAddress { node: node.id, url: node.url.to_string() }).collect()
     }
 

@@ -37,7 +37,7 @@ impl RetryWindow {
     }
 
     /// Records that the attempt was certainly not applied.
-    pub fn rule_out(&mut self, attempt: WriteAttempt) {
+    pub(crate) fn rule_out(&mut self, attempt: WriteAttempt) {
         self.uncertain.retain(|(other, _)| *other != attempt);
     }
 

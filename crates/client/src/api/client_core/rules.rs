@@ -59,7 +59,7 @@ pub struct RetryRules {
 
 impl RetryRules {
     /// Returns the rules for an idempotent call.
-    pub fn new(settings: &ClientSettings, recovery: fn(&NodeRequestError) -> Recovery) -> Self {
+    pub(crate) fn new(settings: &ClientSettings, recovery: fn(&NodeRequestError) -> Recovery) -> Self {
         RetryRules {
             deadline: settings.request_deadline,
             has_stall_timeout: false,

@@ -53,7 +53,7 @@ pub struct Album {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AlbumLink {
     /// The view quota per image, or `None` for unlimited views.
-    pub views: Option<u64>,
+    pub(crate) views: Option<u64>,
     /// The images added to the link so far.
-    pub pictures: BTreeSet<ImageId>,
+    pub(crate) pictures: BTreeSet<ImageId>,
 }

@@ -102,6 +102,6 @@ impl BatchError {
 
 /// Whether a rejected request may succeed later. That includes a refused signature, because a signature's timestamp is
 /// out of date if the clock jumps or the computer sleeps before the request is sent.
-pub fn is_temporary(code: ProblemCode) -> bool {
+pub(crate) fn is_temporary(code: ProblemCode) -> bool {
     code.is_retryable() || matches!(code, ProblemCode::SignatureRefused | ProblemCode::TooSlow | ProblemCode::Internal)
 }

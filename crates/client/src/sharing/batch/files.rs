@@ -168,7 +168,7 @@ pub fn is_same_directory(first: &Path, second: &Path) -> bool {
 }
 
 /// Returns a file's name without its extension, for comparing it with the name of a sealed copy.
-pub fn stem(path: &Path) -> String {
+pub(crate) fn stem(path: &Path) -> String {
     normalize_name(&path.file_stem().unwrap_or_default().to_string_lossy())
 }
 

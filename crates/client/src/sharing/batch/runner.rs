@@ -24,7 +24,7 @@ const CAPACITY_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 ///
 /// If the work transfers images, pass the `cluster`. Enough items then run to keep its workers busy. An item starts only
 /// when the network link has spare capacity, so that waiting for the network does not count against the item's timeout.
-pub async fn run_in_order<F: Future, B>(
+pub(crate) async fn run_in_order<F: Future, B>(
     count: usize,
     cluster: Option<&Cluster>,
     work: impl FnMut(usize, Turn) -> F,

@@ -16,9 +16,9 @@ const MAX_SECONDS_SHOWN: u64 = 120;
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct AddedLoadDisplay {
     /// A note for each node that has added load, e.g. `load includes 5.00 added (118 s left)`.
-    pub added: BTreeMap<NodeId, String>,
+    pub(crate) added: BTreeMap<NodeId, String>,
     /// The countdown until the coordinator transfers leadership.
-    pub transfer: Option<String>,
+    pub(crate) transfer: Option<String>,
 }
 
 impl AddedLoadDisplay {

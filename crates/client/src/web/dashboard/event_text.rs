@@ -10,7 +10,7 @@ use crate::observe::describe_events::describe_event;
 
 /// A timestamped event description.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub struct TimelineEvent {
+pub(crate) struct TimelineEvent {
     /// Unix time in milliseconds.
     pub at: u64,
     pub text: String,

@@ -83,7 +83,7 @@ pub enum FaultButtonOutcome {
 
 impl DashboardButtonSet {
     /// The actions that the page offers.
-    pub fn actions(&self) -> Vec<ButtonAction> {
+    pub(crate) fn actions(&self) -> Vec<ButtonAction> {
         let DashboardButtonSet::All(kill) = self else { return Vec::new() };
         let mut actions = Vec::new();
         if kill.is_some() {

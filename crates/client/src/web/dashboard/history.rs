@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use serde::Serialize;
 
-pub use super::event_text::TimelineEvent;
+pub(crate) use super::event_text::TimelineEvent;
 use super::view_model::DashboardFrame;
 
 const MAX_FRAMES_PER_RESPONSE: usize = 400;
@@ -24,7 +24,7 @@ pub struct DashboardHistory {
 
 /// An incremental update for the page.
 #[derive(Debug, Serialize)]
-pub struct DashboardUpdate {
+pub(crate) struct DashboardUpdate {
     pub frames: Vec<DashboardFrame>,
     /// Whether more frames are available.
     pub more: bool,
@@ -44,7 +44,7 @@ impl DashboardHistory {
 
     /// Adds events and retains the latest `capacity`. Events are sorted because they may arrive late, and deduplicated
     /// because several nodes may report the same one.
-    pub fn add_events(&mut self, events: impl IntoIterator<Item = TimelineEvent>, capacity: usize) {
+    pub(crate) fn add_events(&mut self, events: impl IntoIterator<Item = TimelineEvent>, capacity: usize) {
         self.events.extend(events);
         self.events.sort();
         self.remove_repeated_events();
@@ -62,12 +62,12 @@ impl DashboardHistory {
         });
     }
 
-    pub fn last(&self) -> Option<&DashboardFrame> {
+    pub(crate) fn last(&self) -> Option<&DashboardFrame> {
         self.frames.back()
     }
 
     /// Returns the frames after `number`, and all events.
-    pub fn after(&self, number: u64) -> DashboardUpdate {
+    pub(crate) fn after(&self, number: u64) -> DashboardUpdate {
         // A page left open from a previous process may be ahead of this history, so restart it from the beginning.
         let last_received = if number > self.last_number { 0 } else { number };
         // Take one extra frame to find out whether there are more.

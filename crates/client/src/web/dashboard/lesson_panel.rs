@@ -44,7 +44,7 @@ impl LessonPanel {
     }
 
     /// Presses the button if one is shown. Repeated clicks are ignored.
-    pub fn press(&self) {
+    pub(crate) fn press(&self) {
         let mut state = self.0.state.lock();
         let is_button_shown = state.go_on.is_some();
         if is_button_shown {

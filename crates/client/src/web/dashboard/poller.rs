@@ -40,7 +40,7 @@ const RATE_SAMPLES: usize = 5;
 
 /// The poller and one-minute history of a running cluster.
 #[derive(Debug, Default)]
-pub struct ClusterMonitor {
+pub(crate) struct ClusterMonitor {
     history: Mutex<DashboardHistory>,
     last_page_request_at: Mutex<MonotonicTime>,
     frames_requested: Notify,

@@ -181,7 +181,7 @@ impl SharedRequestStats {
     }
 
     /// Returns the final summary, or a progress summary while the run is active.
-    pub fn summary(&self) -> Vec<String> {
+    pub(crate) fn summary(&self) -> Vec<String> {
         let inner = self.lock_and_prune(now());
         let has_finished = !inner.final_summary.is_empty();
         if has_finished {

@@ -20,7 +20,7 @@ use crate::observe::describe_events::{self, describe_coordinator, describe_elect
 
 /// The observed state of one node at a point in time.
 #[derive(Clone, Debug, Default)]
-pub struct NodeObservation {
+pub(crate) struct NodeObservation {
     /// The node ID, or `None` if the node has never responded.
     pub node: Option<NodeId>,
     /// The reported state, or `None` if the node is unreachable.
@@ -48,7 +48,7 @@ pub struct NodeObservation {
 
 /// The observed state of the cluster at a point in time.
 #[derive(Clone, Debug, Default)]
-pub struct ClusterObservation {
+pub(crate) struct ClusterObservation {
     /// Unix time in milliseconds.
     pub at: u64,
     /// Unix time in milliseconds of the last response from any node.
@@ -118,34 +118,34 @@ pub struct DashboardFrame {
 /// The availability of writes or jobs.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct ServiceAvailability {
-    pub works: bool,
+    pub(crate) works: bool,
     /// A short label, e.g. `Writes available`.
-    pub text: String,
-    pub why: String,
+    pub(crate) text: String,
+    pub(crate) why: String,
 }
 
 /// A node as displayed on the page.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct NodeDisplay {
     /// The node ID, or `None` if the node has never responded.
-    pub node: Option<NodeId>,
+    pub(crate) node: Option<NodeId>,
     /// Determines the node's shape and color.
-    pub kind: NodeDisplayKind,
+    pub(crate) kind: NodeDisplayKind,
     /// A short state label.
-    pub word: &'static str,
+    pub(crate) word: &'static str,
     /// An optional annotation for the label.
-    pub note: Option<&'static str>,
-    pub load: Option<NodeLoad>,
-    pub jobs_per_s: Option<f64>,
-    pub term: Option<Term>,
+    pub(crate) note: Option<&'static str>,
+    pub(crate) load: Option<NodeLoad>,
+    pub(crate) jobs_per_s: Option<f64>,
+    pub(crate) term: Option<Term>,
     /// How many committed entries the node has not applied yet.
-    pub lag: Option<u64>,
+    pub(crate) lag: Option<u64>,
 }
 
 /// The node states that the page distinguishes visually.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum NodeDisplayKind {
+pub(crate) enum NodeDisplayKind {
     Leader,
     /// An active follower.
     Active,
@@ -160,10 +160,10 @@ pub enum NodeDisplayKind {
 /// A faulty network link.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct FaultyLinkDisplay {
-    pub one: NodeId,
-    pub other: NodeId,
+    pub(crate) one: NodeId,
+    pub(crate) other: NodeId,
     /// Whether the link is cut rather than slow.
-    pub is_cut: bool,
+    pub(crate) is_cut: bool,
 }
 
 impl NodeObservation {
@@ -184,7 +184,7 @@ impl NodeObservation {
 
 impl DashboardFrame {
     /// Builds a frame from an observation.
-    pub fn from_observation(observation: ClusterObservation) -> DashboardFrame {
+    pub(crate) fn from_observation(observation: ClusterObservation) -> DashboardFrame {
         let analysis = QuorumAnalysis::new(&observation);
         DashboardFrame {
             // The history numbers the frame when it is added.
@@ -205,7 +205,7 @@ impl DashboardFrame {
     }
 
     /// Whether losing `node` would make writes unavailable.
-    pub fn depends_on(&self, node: NodeId) -> bool {
+    pub(crate) fn depends_on(&self, node: NodeId) -> bool {
         let DashboardFrame { agreeing: reachable_voters, needed: quorum, .. } = self;
         let has_spare_voter = reachable_voters.len() > *quorum;
         self.writes.works && reachable_voters.contains(&node) && !has_spare_voter

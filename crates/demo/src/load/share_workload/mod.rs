@@ -41,7 +41,7 @@ use plan::{ShareWorkloadPlan, ViewTargetSelector};
 use reconcile::{ImageViewAccounting, ViewOutcomes, ViewReconciliationTotals};
 
 /// Number of concurrent requests per client.
-pub const REQUESTS_IN_FLIGHT_PER_CLIENT: u32 = 4;
+pub(crate) const REQUESTS_IN_FLIGHT_PER_CLIENT: u32 = 4;
 /// Concurrency limit for setup and verification calls.
 const MAX_CONCURRENT_CALLS: usize = 16;
 const INVITATION_TTL_MS: u64 = 60_000;
@@ -53,7 +53,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// State shared by all clients in an `--op share` run.
-pub struct ShareWorkload {
+pub(crate) struct ShareWorkload {
     plan: ShareWorkloadPlan,
     cluster: Cluster,
     /// One user per client.
@@ -80,7 +80,7 @@ struct SharedImage {
 
 /// The operation that a request performs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ShareOperation {
+pub(crate) enum ShareOperation {
     /// Seals the image with this index.
     Seal(u32),
     /// Requests a view of the image with this index.
@@ -96,7 +96,7 @@ struct ViewRequest {
 }
 
 /// The response to one workload request.
-pub struct WorkloadResponse {
+pub(crate) struct WorkloadResponse {
     /// The request kind. A granted view is a `View`, and a denied one is a `Refusal`.
     pub kind: LoadRequestKind,
     pub node: NodeId,
@@ -112,7 +112,7 @@ pub struct WorkloadResponse {
 }
 
 /// A sealed image and the original that it must contain.
-pub struct SealedImageCheck {
+pub(crate) struct SealedImageCheck {
     pub sealed: Bytes,
     /// The original image.
     pub picture: InputImage,

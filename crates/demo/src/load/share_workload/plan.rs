@@ -26,7 +26,7 @@ const HASH_FOR_VIEW_TARGET: u32 = 2;
 
 /// The workload plan for a run. Every client is a user, and the first few also own images.
 #[derive(Clone, Copy, Debug)]
-pub struct ShareWorkloadPlan {
+pub(crate) struct ShareWorkloadPlan {
     pub seed: u64,
     /// Number of client actors.
     pub clients: u32,
@@ -110,7 +110,7 @@ impl ShareWorkloadPlan {
 
 /// Selects images to view, tracking the sealed images and each recipient's request count.
 #[derive(Debug)]
-pub struct ViewTargetSelector {
+pub(crate) struct ViewTargetSelector {
     plan: ShareWorkloadPlan,
     /// Sealed images in sealing order, each with its recipients' view quotas.
     sealed: Vec<(u32, BTreeMap<u32, u64>)>,

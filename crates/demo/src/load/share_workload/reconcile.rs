@@ -17,7 +17,7 @@ const MAX_FAULT_MESSAGES: usize = 10;
 
 /// Outcomes of one recipient's view requests for one image.
 #[derive(Clone, Debug, Default)]
-pub struct ViewOutcomes {
+pub(crate) struct ViewOutcomes {
     /// Requests that received a key.
     pub released: BTreeSet<RequestId>,
     /// Number of denied requests.
@@ -28,7 +28,7 @@ pub struct ViewOutcomes {
 
 /// The three records to reconcile for one image: the owner's grants, the recipients' outcomes and the cluster's report.
 #[derive(Clone, Debug)]
-pub struct ImageViewAccounting {
+pub(crate) struct ImageViewAccounting {
     /// Index of the image within the run.
     pub number: u32,
     /// Views granted by the owner, per recipient.
@@ -42,40 +42,40 @@ pub struct ImageViewAccounting {
 /// Reconciliation totals across all images. Views were lost unless `granted = left + spent + revoked + burnt + leased`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ViewReconciliationTotals {
-    pub images: u64,
+    pub(crate) images: u64,
     /// Total views granted.
-    pub granted: u64,
+    pub(crate) granted: u64,
     /// Views remaining.
-    pub left: u64,
+    pub(crate) left: u64,
     /// Views spent.
-    pub spent: u64,
+    pub(crate) spent: u64,
     /// Views revoked by owners.
-    pub revoked: u64,
+    pub(crate) revoked: u64,
     /// Views forfeited by recipients.
-    pub burnt: u64,
+    pub(crate) burnt: u64,
     /// Views reserved for offline use.
-    pub leased: u64,
+    pub(crate) leased: u64,
     /// Keys released to recipients, one per distinct request.
-    pub keys_released: u64,
+    pub(crate) keys_released: u64,
     /// Denied view requests.
-    pub refused: u64,
+    pub(crate) refused: u64,
     /// Keys released beyond the quota or without an audit entry. Must be 0.
-    pub overspent: u64,
+    pub(crate) overspent: u64,
     /// Views that are unaccounted for, or were spent without a key being received. Must be 0.
-    pub lost: u64,
+    pub(crate) lost: u64,
     /// Recipients that were denied despite having views left. Must be 0.
-    pub refused_wrongly: u64,
+    pub(crate) refused_wrongly: u64,
     /// Requests with an unknown outcome, plus images without an audit report. Must be 0.
-    pub unanswered: u64,
+    pub(crate) unanswered: u64,
     /// Images whose audit chain is broken or does not start with the rights that the owner granted. Must be 0.
-    pub broken_chains: u64,
+    pub(crate) broken_chains: u64,
     /// Messages for the first few faults.
-    pub faults: Vec<String>,
+    pub(crate) faults: Vec<String>,
 }
 
 impl ViewReconciliationTotals {
     /// Reconciles every image and sums the results.
-    pub fn from_accounts(accounts: &[ImageViewAccounting]) -> ViewReconciliationTotals {
+    pub(crate) fn from_accounts(accounts: &[ImageViewAccounting]) -> ViewReconciliationTotals {
         let mut totals = ViewReconciliationTotals::default();
         for account in accounts {
             totals.add_image(account);
@@ -84,7 +84,7 @@ impl ViewReconciliationTotals {
     }
 
     /// Returns `true` if no fault was found.
-    pub const fn is_valid(&self) -> bool {
+    pub(crate) const fn is_valid(&self) -> bool {
         self.overspent == 0
             && self.lost == 0
             && self.refused_wrongly == 0

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 /// The charts' stylesheet, with light and dark variants.
-pub const STYLE: &str = include_str!("chart.css");
+pub(crate) const STYLE: &str = include_str!("chart.css");
 
 /// These properties are not part of SVG 1.1.
 const PAGE_ONLY_PROPERTIES: [&str; 2] = ["paint-order", "vector-effect"];

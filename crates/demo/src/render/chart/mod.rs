@@ -12,10 +12,10 @@ mod file;
 mod shape;
 mod text;
 
-pub use self::attributes::STYLE;
+pub(crate) use self::attributes::STYLE;
 pub(crate) use self::figure::legend;
 use self::shape::Shape;
-pub use self::shape::escape;
+pub(crate) use self::shape::escape;
 pub(crate) use self::shape::{Fill, Point, Stroke};
 #[cfg(test)]
 pub(crate) use self::text::assert_readable;

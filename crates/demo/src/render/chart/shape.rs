@@ -86,7 +86,7 @@ pub(super) fn hatch_pattern(ground: &str, line: &str) -> String {
 }
 
 /// Escapes text for HTML and SVG, including attribute values.
-pub fn escape(text: &str) -> String {
+pub(crate) fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
         match character {

@@ -37,7 +37,7 @@ pub struct RaftTimings {
 pub struct AnnouncementOutcome {
     pub response: EncryptionResponse,
     /// Why the coordinator chose the node. `None` if the client did, or if the job was not placed.
-    pub reason: Option<ExplainedChoice>,
+    pub(crate) reason: Option<ExplainedChoice>,
 }
 
 impl NodeCore {

@@ -32,12 +32,12 @@ struct ReceivedHeartbeat {
 }
 
 impl KnownPeers {
-    pub fn new(me: NodeId, configured: BTreeMap<NodeId, HostAndPort>) -> KnownPeers {
+    pub(crate) fn new(me: NodeId, configured: BTreeMap<NodeId, HostAndPort>) -> KnownPeers {
         KnownPeers { me, configured, membership: Membership::default(), heartbeats: BTreeMap::new() }
     }
 
     /// The local node's ID.
-    pub fn me(&self) -> NodeId {
+    pub(crate) fn me(&self) -> NodeId {
         self.me
     }
 
@@ -46,20 +46,20 @@ impl KnownPeers {
     }
 
     /// Applies a new membership and discards the heartbeats of incarnations that are not in it.
-    pub fn set_membership(&mut self, membership: Membership) {
+    pub(crate) fn set_membership(&mut self, membership: Membership) {
         if !membership.is_empty() {
             self.heartbeats.retain(|member, _| membership.places.contains_key(member));
         }
         self.membership = membership;
     }
 
-    pub fn record_heartbeat(&mut self, heartbeat: Heartbeat, received_at: MonotonicTime) {
+    pub(crate) fn record_heartbeat(&mut self, heartbeat: Heartbeat, received_at: MonotonicTime) {
         self.heartbeats.insert(heartbeat.member, ReceivedHeartbeat { heartbeat, received_at });
     }
 
     /// Whether `member` is the incarnation that its node ID currently refers to. Until a membership exists, every
     /// incarnation counts as current.
-    pub fn is_current_incarnation(&self, member: MemberId) -> bool {
+    pub(crate) fn is_current_incarnation(&self, member: MemberId) -> bool {
         self.membership.is_empty() || self.membership.resolve_member(member.node) == Some(member)
     }
 
@@ -70,12 +70,12 @@ impl KnownPeers {
             .map(|latest| &latest.heartbeat)
     }
 
-    pub fn has_reachable_peer(&self, now: MonotonicTime) -> bool {
+    pub(crate) fn has_reachable_peer(&self, now: MonotonicTime) -> bool {
         self.fresh_heartbeats(now).next().is_some()
     }
 
     /// Returns the peers that accept jobs.
-    pub fn active(&self, now: MonotonicTime) -> BTreeSet<NodeId> {
+    pub(crate) fn active(&self, now: MonotonicTime) -> BTreeSet<NodeId> {
         let active = self.fresh_heartbeats(now).filter(|heartbeat| heartbeat.state == NodeState::Active);
         active.map(|heartbeat| heartbeat.member.node).collect()
     }
@@ -88,12 +88,12 @@ impl KnownPeers {
     }
 
     /// Returns the time since each member's last heartbeat.
-    pub fn heartbeat_ages(&self, now: MonotonicTime) -> BTreeMap<MemberId, Duration> {
+    pub(crate) fn heartbeat_ages(&self, now: MonotonicTime) -> BTreeMap<MemberId, Duration> {
         self.heartbeats.iter().map(|(member, latest)| (*member, now.since(latest.received_at))).collect()
     }
 
     /// Returns the status of each peer. `problem` describes any fault in the connection to a peer.
-    pub fn statuses(&self, now: MonotonicTime, problem: impl Fn(NodeId) -> Option<String>) -> Vec<PeerStatus> {
+    pub(crate) fn statuses(&self, now: MonotonicTime, problem: impl Fn(NodeId) -> Option<String>) -> Vec<PeerStatus> {
         let mut statuses = Vec::new();
         for (node, address) in self.addresses() {
             if node == self.me {

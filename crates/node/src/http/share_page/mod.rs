@@ -40,7 +40,7 @@ const MAX_CONNECTIONS: u32 = 1024;
 const CONNECTION_TTL: Duration = Duration::from_secs(600);
 
 /// Serves share links on `listener` until the returned server is stopped. Must be called inside an actor system.
-pub fn serve_share_links(listener: TcpListener, node: Arc<Node>) -> io::Result<server::RunningHttpServer> {
+pub(crate) fn serve_share_links(listener: TcpListener, node: Arc<Node>) -> io::Result<server::RunningHttpServer> {
     let node_data = web::Data::from(node);
     let app = move || {
         let headers = DefaultHeaders::new()

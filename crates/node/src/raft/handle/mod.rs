@@ -44,7 +44,7 @@ pub const PEER_RPC_TIMEOUT: Duration = Duration::from_millis(600);
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the error for a write that exceeded `REQUEST_TIMEOUT`.
-pub fn request_timeout_error() -> ProposeError {
+pub(crate) fn request_timeout_error() -> ProposeError {
     ProposeError::Unknown(format!("no response within {} s", REQUEST_TIMEOUT.as_secs()))
 }
 
@@ -223,12 +223,12 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     }
 
     /// Returns the round-trip time of the last heartbeat that this node sent as leader.
-    pub fn round_trip(&self) -> Duration {
+    pub(crate) fn round_trip(&self) -> Duration {
         Duration::from_micros(self.round_trip_micros.load(Ordering::Relaxed))
     }
 
     /// Returns how long ago this leader sent the latest message that a quorum has acknowledged, if there is one.
-    pub fn quorum_ack_age(&self) -> Option<Duration> {
+    pub(crate) fn quorum_ack_age(&self) -> Option<Duration> {
         self.raft.data_metrics().borrow_watched().last_quorum_acked.map(|sent_at| sent_at.elapsed())
     }
 
@@ -239,7 +239,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
 
     /// Whether entries that this node sent to `member` were lost in the last 30 seconds although heartbeats arrived. A
     /// loss is still reported after this node has stopped being the leader.
-    pub fn loses_entries_to(&self, member: MemberId) -> bool {
+    pub(crate) fn loses_entries_to(&self, member: MemberId) -> bool {
         let replication_health = self.replication_health.lock();
         let last_loss = replication_health.get(&member).and_then(|health| health.last_append_loss);
         last_loss.is_some_and(|lost_at| time::now().since(lost_at) < ENTRY_LOSS_TTL)

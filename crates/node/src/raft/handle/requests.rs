@@ -113,7 +113,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
 
     /// Returns how long the in-flight ledger entry has waited for a quorum, excluding the expected transfer time. Zero
     /// if there is no such entry, or if it was proposed in an earlier term.
-    pub fn quorum_wait_time(&self) -> Duration {
+    pub(crate) fn quorum_wait_time(&self) -> Duration {
         let is_current = self.quorum_timer_term.load(Ordering::Relaxed) == self.term();
         if is_current { self.quorum_timer.elapsed(self.now()) } else { Duration::ZERO }
     }
@@ -183,7 +183,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     ///
     /// # Errors
     /// Returns [`ProposeError::Overloaded`] if this node lags too far behind.
-    pub async fn wait_until_applied(&self, entries: u64) -> Result<(), ProposeError> {
+    pub(crate) async fn wait_until_applied(&self, entries: u64) -> Result<(), ProposeError> {
         let last_index = entries.checked_sub(1);
         // Unlike the leader, a follower does not measure round trips. The timeout uses the lease as their upper bound,
         // because a leader with longer round trips accepts no writes.

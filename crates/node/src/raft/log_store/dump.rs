@@ -11,7 +11,7 @@ use super::segments;
 use crate::raft::types::{Entry, LogId, Vote};
 
 /// The contents of a log, as read from its segment files.
-pub struct LogDump {
+pub(crate) struct LogDump {
     /// The commit position as of the last fsync. The node's in-memory position may be slightly ahead.
     pub committed: Option<LogId>,
     /// The last entry that was compacted into a snapshot.
@@ -28,7 +28,7 @@ pub(crate) fn read_stored_vote(directory: &Path) -> io::Result<Option<Vote>> {
 ///
 /// # Errors
 /// Returns `InvalidData` if the log is corrupt, or any underlying I/O error.
-pub fn read_files(directory: &Path) -> io::Result<LogDump> {
+pub(crate) fn read_files(directory: &Path) -> io::Result<LogDump> {
     let segments::RecoveredLog { segments, index } = segments::read(directory)?;
     let mut entries = Vec::new();
     let all_indexes = 0..u64::MAX;

@@ -37,7 +37,7 @@ mod tests;
 mod writer;
 
 pub(crate) use dump::read_stored_vote;
-pub use dump::{LogDump, read_files};
+pub(crate) use dump::{LogDump, read_files};
 
 use std::fmt::Debug;
 use std::fs::File;
@@ -150,7 +150,7 @@ impl LogStore {
     }
 
     /// Returns the timer that tracks how long the current fsync has been running.
-    pub fn sync_timer(&self) -> Arc<StallTimer> {
+    pub(crate) fn sync_timer(&self) -> Arc<StallTimer> {
         self.0.writer.sync_timer.clone()
     }
 

@@ -52,8 +52,8 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-pub use self::store::BlobStore;
-pub use self::writer::BlobWriter;
+pub(crate) use self::store::BlobStore;
+pub(crate) use self::writer::BlobWriter;
 
 use image_cloud_base::id::{MemberId, NodeId, UserId};
 use image_cloud_base::protocol::blobs::{BlobRef, BlobRequest, BlobResponse};
@@ -93,7 +93,7 @@ const PERMIT_TIMEOUT: Duration = Duration::from_secs(20);
 const OVERLOAD_RETRY_AFTER_MS: u64 = 1000;
 
 /// Stores, replicates and serves this node's blobs.
-pub struct BlobService {
+pub(crate) struct BlobService {
     pub store: BlobStore,
     /// The connections to the other nodes.
     pub links: PeerPool,
@@ -121,7 +121,7 @@ pub struct BlobService {
 }
 
 /// A permit for one upload or download, released on drop.
-pub struct BlobTransferPermit {
+pub(crate) struct BlobTransferPermit {
     _global: OwnedSemaphorePermit,
     _per_link: Option<OwnedSemaphorePermit>,
 }
@@ -285,7 +285,7 @@ fn replication_error(full_nodes: &BTreeSet<NodeId>) -> ProblemDetails {
 }
 
 /// Converts a store error to an API problem.
-pub fn store_problem(error: BlobStoreError) -> ProblemDetails {
+pub(crate) fn store_problem(error: BlobStoreError) -> ProblemDetails {
     let code = match &error {
         BlobStoreError::Full { .. } | BlobStoreError::Unmounted { .. } => ProblemCode::StorageFull,
         // The uploaded content does not match its declared size and hash.

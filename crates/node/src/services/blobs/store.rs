@@ -25,7 +25,7 @@ pub const CORRUPT_EXTENSION: &str = "corrupt";
 
 /// A directory of blobs, each named by its hash.
 #[derive(Clone, Debug)]
-pub struct BlobStore {
+pub(crate) struct BlobStore {
     pub directory: PathBuf,
     /// Free space reserved for the Raft log, in bytes.
     pub reserved: u64,
@@ -33,7 +33,7 @@ pub struct BlobStore {
 
 /// Failure to store a blob.
 #[derive(Debug, Error)]
-pub enum BlobStoreError {
+pub(crate) enum BlobStoreError {
     #[error("this node has only {} of free disk space, of which {} is reserved for the log; hint: free up disk space, \
          e.g. by emptying kept/quarantine", format_size(*.free), format_size(*.reserved))]
     Full { free: u64, reserved: u64 },

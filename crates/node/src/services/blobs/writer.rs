@@ -6,7 +6,7 @@ use image_cloud_base::protocol::blobs::BlobRef;
 use super::store::{BlobStore, BlobStoreError, FileWriter};
 
 /// Writes an incoming blob and verifies its size and hash.
-pub struct BlobWriter(pub(super) Box<dyn BlobSink>);
+pub(crate) struct BlobWriter(pub(super) Box<dyn BlobSink>);
 
 /// A backend's side of a [`BlobWriter`].
 pub(super) trait BlobSink: Send + Sync {

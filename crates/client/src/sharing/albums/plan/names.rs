@@ -18,16 +18,16 @@ use crate::sharing::albums::record::{NamesByImage, OriginalName};
 
 /// An input of an edit, after it was encrypted or found in the album.
 pub struct Input {
-    pub label: String,
+    pub(crate) label: String,
     /// The image that has the input's contents.
-    pub image: ImageId,
+    pub(crate) image: ImageId,
     /// `None` unless the input is an original in a file.
-    pub name: Option<OriginalName>,
-    pub namesakes: Vec<Namesake>,
+    pub(crate) name: Option<OriginalName>,
+    pub(crate) namesakes: Vec<Namesake>,
     /// An album image with the same contents, whose encrypted file is lost.
-    pub lost_copy: Option<ImageId>,
+    pub(crate) lost_copy: Option<ImageId>,
     /// Whether no image of the album has these contents.
-    pub is_new: bool,
+    pub(crate) is_new: bool,
 }
 
 /// A name of an album image that has the same file name as an input, and what the disk says about the two.
