@@ -215,12 +215,7 @@ impl<A: Clone> AdmissionController<A> {
         self.reserved_bytes = self.reserved_bytes.saturating_sub(bytes);
     }
 
-    /// Returns the current number of jobs per worker, including the simulated load.
-    pub(crate) fn pressure(&self) -> NodeLoad {
-        NodeLoad::from(self.unrounded_pressure())
-    }
-
-    /// Updates and returns the moving average of the [`pressure`](Self::pressure).
+    /// Updates and returns the moving average of the pressure.
     pub fn load(&mut self, now: MonotonicTime) -> NodeLoad {
         self.update_load(now);
         NodeLoad::from(self.load)
@@ -234,7 +229,8 @@ impl<A: Clone> AdmissionController<A> {
         self.counters.queued + self.counters.running
     }
 
-    fn unrounded_pressure(&self) -> f64 {
+    /// Returns the current number of jobs per worker, including the simulated load.
+    fn pressure(&self) -> f64 {
         let job_load = load_formula::job_load(self.unfinished_jobs(), self.settings.workers);
         job_load + self.settings.simulated_load
     }
@@ -245,7 +241,7 @@ impl<A: Clone> AdmissionController<A> {
         let elapsed = now.since(self.load_updated_at).as_secs_f64();
         let time_constant = self.settings.smoothing.as_secs_f64().max(MIN_SMOOTHING_SECS);
         let weight = 1.0 - (-elapsed / time_constant).exp();
-        self.load += (self.unrounded_pressure() - self.load) * weight;
+        self.load += (self.pressure() - self.load) * weight;
         self.load_updated_at = now;
     }
 
@@ -374,7 +370,7 @@ mod tests {
         let mut jobs = controller();
         jobs.try_admit(MonotonicTime(0), id(1), 1);
         jobs.start(MonotonicTime(0));
-        assert_eq!(jobs.pressure().to_string(), "0.50");
+        assert_eq!(jobs.pressure(), 0.5);
         assert_eq!(jobs.load(MonotonicTime(0)).to_string(), "0.00");
         assert_eq!(jobs.load(MonotonicTime::from_millis(500)).to_string(), "0.32");
         assert_eq!(jobs.load(MonotonicTime::from_millis(10_000)).to_string(), "0.50");

@@ -402,7 +402,9 @@ mod tests {
 
     #[test]
     fn nodes_keep_their_size_in_a_sweep() {
-        let workers = |run: DemoRunOptions| run.arguments.conditions.node_jobs(run.arguments.nodes, 64, 1)[0].workers;
+        let workers = |run: DemoRunOptions| {
+            run.arguments.conditions.node_jobs(&Default::default(), run.arguments.nodes, 64, 1)[0].workers
+        };
         let workers: Vec<u32> = runs("--nodes 1,2,7").into_iter().map(workers).collect();
         assert_eq!(workers, [workers[0]; 3]);
     }

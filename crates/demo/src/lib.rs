@@ -19,10 +19,10 @@ pub mod analyze;
 mod bounded_series;
 pub mod cli;
 pub mod cluster;
-pub mod compare_runs;
-pub mod console;
-pub mod format;
-pub mod lesson;
+mod compare_runs;
+mod console;
+mod format;
+mod lesson;
 pub mod load;
 mod merge;
 mod reader;
@@ -33,7 +33,7 @@ pub mod run;
 mod static_text;
 mod sweep;
 mod team;
-pub mod tour;
+mod tour;
 
 #[cfg(test)]
 mod test_fixtures;

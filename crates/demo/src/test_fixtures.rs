@@ -15,7 +15,9 @@ use crate::analyze::failure::NodeFailureReport;
 use crate::analyze::report::{LoadTestReport, ReportAdditions, RunReport};
 use crate::analyze::run_analysis::analyze;
 use crate::analyze::statistics::{RequestStatistics, StatisticsBuilder};
+use crate::cluster::failure_scenario::ScenarioObservation;
 use crate::cluster::history::{ClusterObservations, Silence};
+use crate::cluster::members::Members;
 use crate::cluster::node_stats::{NodeReportRow, ResourceUsage};
 use crate::load::host_info::HostMachineSpecs;
 use crate::load::request_record::{LoadRequestKind, LoadRequestOutcome, LoadRequestRecord, RequestAttemptRecord};
@@ -246,6 +248,15 @@ impl From<&LoadTestReport> for RunReport {
     fn from(base: &LoadTestReport) -> RunReport {
         RunReport::new(base.clone(), ReportAdditions::default())
     }
+}
+
+/// Returns a membership of exactly the observed nodes.
+pub fn members_of(observed: &ScenarioObservation) -> Members {
+    let mut members = Members::default();
+    for (&node, &state) in &observed.nodes {
+        members.set(node, state == Some(NodeState::Active));
+    }
+    members
 }
 
 /// Writes a run directory with its reports, as the demo does.

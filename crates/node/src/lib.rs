@@ -23,7 +23,7 @@ extern crate image_cloud_base;
 
 pub mod actor;
 pub mod admin;
-pub mod cluster_upgrade;
+mod cluster_upgrade;
 mod console;
 pub mod daemon;
 pub mod data_dir;
@@ -33,6 +33,6 @@ mod panic_injection;
 mod pause;
 pub mod raft;
 pub mod services;
-pub mod state;
+mod state;
 mod supervisor;
 pub mod transport;

@@ -29,7 +29,6 @@ pub use bucket_url::BucketUrl;
 pub use build_id::with_build_id;
 pub use cluster_version::max_supported_version;
 pub use effective_settings::{SettingWithOrigin, SettingsByKey, format_settings};
-pub(crate) use file::DEFAULT_CONFIG;
 pub use file::{ClusterConfig, ConfigError, ConfiguredNode};
 pub use http::{HttpConfig, HttpTlsMode};
 pub use joined_node::{JoinStage, JoinedNode};

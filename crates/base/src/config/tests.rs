@@ -22,7 +22,7 @@ fn empty_file_yields_defaults() {
 #[test]
 #[ignore = "users may edit the file, so only `.ci/run test` checks it"]
 fn shipped_config_lists_the_defaults() {
-    let text = std::fs::read_to_string(Path::new("../..").join(DEFAULT_CONFIG)).unwrap();
+    let text = std::fs::read_to_string(Path::new("../..").join(file::DEFAULT_CONFIG)).unwrap();
     assert_eq!(toml::from_str(&text), Ok(ClusterConfig::default()));
     assert_eq!(parse(&text).unwrap().origins.warning(), None);
 

@@ -14,5 +14,4 @@ pub use blob_key::BlobKey;
 pub use hpke::{ClusterKeyPair, HpkeBinding, ViewKey, open, seal};
 pub use request_signing::{AUTH_SCHEME, AuthorizationHeader, AuthorizationHeaderError, SignedRequestFields};
 pub use share_link_secret::ShareLinkSecret;
-pub(crate) use user_keys::SIGNATURE_BYTES;
 pub use user_keys::{Signature, UserPrivateKeys};

@@ -11,7 +11,7 @@ pub mod election_cause;
 mod election_display;
 pub mod election_reasons;
 pub mod event;
-pub mod forward_compat;
+pub(crate) mod forward_compat;
 pub mod heartbeat_acks;
 pub mod inbox;
 pub mod invitation;

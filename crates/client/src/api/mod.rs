@@ -60,7 +60,7 @@ pub use network_faults::NetworkLinkFaults;
 pub use node_calls::{NodeStatusResult, SimulatedFailureTarget, confirmed_coordinator, describe_command_error};
 pub use request_signer::{UserRequestSigner, new_request_id};
 pub use restore_guard::RunningNode;
-pub(crate) use scheme_probe::detect_scheme as find_scheme;
+pub(crate) use scheme_probe::detect_scheme;
 pub use scheme_probe::is_reachable;
 pub use settings::{ClientCredentials, ClientSettings, NodeAddress, credentials_directory};
 pub use standby::{NodeRestartOutcome, RemainingVoters};

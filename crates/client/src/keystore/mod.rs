@@ -25,7 +25,7 @@ pub use administered_clusters::AdministeredCluster;
 pub(crate) use administered_clusters::query_identity;
 pub use image_catalog::{CatalogEntry, OriginalImageHash};
 pub(crate) use joined_clusters::require_single_cluster;
-pub(crate) use leases::{OfflineViewLease, StoredViewLeases};
+pub(crate) use leases::OfflineViewLease;
 pub use leases::{ViewLeaseError, ViewLeaseStore};
 pub use records::Records;
 pub(crate) use records::{is_hex_name, read_record};

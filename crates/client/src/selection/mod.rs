@@ -33,7 +33,7 @@ use image_cloud_base::verbose;
 use rustls::pki_types::CertificateDer;
 
 pub use self::other_user::OtherUser;
-use crate::api::{credentials_directory, find_scheme, is_reachable};
+use crate::api::{credentials_directory, detect_scheme, is_reachable};
 use crate::keystore::{KeyStore, query_identity, require_single_cluster};
 use crate::node_runner::{NodeRunnerError, SelectedCluster};
 use crate::{ClientCredentials, NodeAddress};
@@ -232,7 +232,7 @@ impl ClusterOptions {
     fn complete_schemes(&self, specified_nodes: &mut [NodeAddress], authorities: &[CertificateDer<'_>]) {
         let has_explicit_scheme = self.nodes.iter().any(|text| text.contains("://"));
         if !authorities.is_empty() && !has_explicit_scheme {
-            find_scheme(specified_nodes);
+            detect_scheme(specified_nodes);
         }
     }
 

@@ -92,7 +92,6 @@ pub use share::{
 pub(crate) use share_links::MAX_NAME_CHARS;
 pub use share_links::{CreatedShareLink, DecryptedShareLink, ShareLinkOptions};
 pub use view::{ImageViewOutcome, OpenedImage, SavedImageView, request_view};
-pub(crate) use view::{SavedOfflineView, view_offline};
 pub use view_output::{PreparedImageView, ViewOutputTarget, save_cover};
 
 use image_cloud_base::id::{ClusterId, UserId};

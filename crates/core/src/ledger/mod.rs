@@ -52,7 +52,6 @@ pub use self::blobs::OfferBlobTable;
 pub use self::dedup::{DEDUP_TTL_MS, WriteHistory};
 pub use self::inbox::{InboxRecord, InboxTable};
 pub use self::kv::KvPage;
-pub(crate) use self::kv::MAX_PAGE_BYTES;
 pub use self::leader_clock::{IDLE_TICK_INTERVAL_MS, LeaderClock};
 pub use self::majority_clock::MajorityClock;
 pub use self::share_links::{ShareLinkRecord, ShareLinkTable};

@@ -325,7 +325,7 @@ fn lists_are_sorted_and_paginated() {
     assert_eq!((keys(&rest), rest.more), (vec![bytes("b/2"), bytes("b/3")], false));
     assert_eq!(harness.ledger.list(b"b", Some(b"a"), 10).items.len(), 4, "a cursor before the prefix skips nothing");
 
-    let large = "v".repeat(MAX_PAGE_BYTES * 2 / 3);
+    let large = "v".repeat(super::kv::MAX_PAGE_BYTES * 2 / 3);
     harness.write(vec![put("x1", &large), put("x2", &large)]);
     let page = harness.ledger.list(b"x", None, 10);
     assert_eq!((page.items.len(), page.more), (1, true), "pages are also limited by size");

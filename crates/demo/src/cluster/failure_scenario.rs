@@ -158,20 +158,7 @@ impl FailureScenario {
     }
 
     /// Advances the scenario and returns the commands that are due.
-    pub fn step(&mut self, observed: &ScenarioObservation) -> Vec<FailureCommand> {
-        let mut members = Members::default();
-        for &node in observed.nodes.keys() {
-            members.set(node, observed.is_active(node));
-        }
-        self.step_with_members(observed, &members)
-    }
-
-    /// Like [`Self::step`], for a cluster whose members may differ from the observed nodes.
-    pub(crate) fn step_with_members(
-        &mut self,
-        observed: &ScenarioObservation,
-        members: &Members,
-    ) -> Vec<FailureCommand> {
+    pub(crate) fn step(&mut self, observed: &ScenarioObservation, members: &Members) -> Vec<FailureCommand> {
         if self.recovering.is_some_and(|node| members.up.contains(&node)) {
             self.recovering = None;
         }
@@ -329,6 +316,7 @@ impl RandomFailureScheduler {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_fixtures::members_of;
 
     const ACTIVE: Option<NodeState> = Some(NodeState::Active);
 
@@ -339,7 +327,7 @@ mod tests {
 
     fn run(ending: FailureEndTrigger, observations: &[ScenarioObservation]) -> Vec<Vec<FailureCommand>> {
         let mut scenario = FailureScenario::new(FailureScenarioSettings { total: 1000, ending });
-        observations.iter().map(|observation| scenario.step(observation)).collect()
+        observations.iter().map(|observation| scenario.step(observation, &members_of(observation))).collect()
     }
 
     fn fail(node: u16, duration_ms: u64) -> Vec<FailureCommand> {
@@ -428,7 +416,8 @@ mod tests {
         let mut scenario =
             FailureScenario::new(FailureScenarioSettings { total, ending: FailureEndTrigger::OnCommand })
                 .with_timing(run_s.map(Duration::from_secs), fail_for_ms.map(Duration::from_millis));
-        let step = |tick: u64| match scenario.step(&observe(tick * 100, tick * 10, 1, [ACTIVE; 3])).pop()? {
+        let members = members_of(&observe(0, 0, 1, [ACTIVE; 3]));
+        let step = |tick: u64| match scenario.step(&observe(tick * 100, tick * 10, 1, [ACTIVE; 3]), &members).pop()? {
             FailureCommand::Fail { duration, .. } => Some((tick * 100, duration.as_millis())),
             FailureCommand::Recover { .. } => panic!("a failure of fixed duration should end by itself"),
         };
@@ -517,7 +506,7 @@ mod tests {
             }
             let observed =
                 ScenarioObservation { now: Duration::from_secs(done), done, nodes, coordinator: Some(NodeId(size)) };
-            for command in scenario.step_with_members(&observed, &members) {
+            for command in scenario.step(&observed, &members) {
                 assert!(matches!(command, FailureCommand::Fail { node, .. } if members.up.contains(&node)));
                 failure_count += 1;
             }

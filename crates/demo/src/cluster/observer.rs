@@ -20,7 +20,7 @@ use image_cloud_client::{ClientError, ClientSettings};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
 use super::clock_offset::Exchange;
-use super::event_log::{EventLog, format_line};
+use super::event_log::EventLog;
 use super::history::{ClusterHistory, ClusterObservations};
 use super::local_cluster::LocalClusterError;
 use super::members::Members;
@@ -298,16 +298,6 @@ impl PolledClusterState {
     }
 }
 
-/// Formats an event for live output, or returns `None` for a minor event. Times are relative to `start_unix_ms`, the
-/// start of the load.
-pub(crate) fn format_event(event: &NodeEvent, start_unix_ms: u64) -> Option<String> {
-    // A log omits an event that repeats what other events have shown. An empty log judges this event on its own.
-    let mut empty_log = EventLog::default();
-    let other_events = [];
-    let text = empty_log.apply_event(event, &other_events)?;
-    Some(format_line(start_unix_ms, event.at_unix_ms, &text))
-}
-
 #[cfg(test)]
 mod test_fixtures;
 
@@ -376,7 +366,8 @@ mod tests {
         let events = observer.poll().await;
         let [event] = &events[..] else { panic!("expected one event: {events:?}") };
         assert!(matches!(event.what, NodeEventKind::StateChanged { from: NodeState::Recovering, .. }));
-        assert_eq!(format_event(event, event.at_unix_ms - 1500).unwrap(), "   1.5 s  node 2 failed (killed)");
+        let text = crate::cluster::event_log::EventLog::default().apply_event(event, &[]);
+        assert_eq!(text.unwrap(), "node 2 failed (killed)");
         assert_eq!(observer.events().len(), 1);
     }
 }

@@ -1,6 +1,6 @@
 //! The terminal: output, progress and signals.
 
-pub mod interrupt;
-pub mod progress;
+pub(crate) mod interrupt;
+pub(crate) mod progress;
 mod queued_terminal;
-pub mod terminal;
+pub(crate) mod terminal;

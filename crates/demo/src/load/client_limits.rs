@@ -40,11 +40,7 @@ pub(crate) struct SharedClientLimits {
 
 impl SharedClientLimits {
     /// Stops sending after `duration`, if set, and allows `max_in_flight` requests in the open-loop model.
-    pub fn new(duration: Option<Duration>, max_in_flight: usize) -> Arc<SharedClientLimits> {
-        Self::with_shape(duration, max_in_flight, LoadShape::default())
-    }
-
-    pub(crate) fn with_shape(duration: Option<Duration>, max_in_flight: usize, shape: LoadShape) -> Arc<Self> {
+    pub(crate) fn new(duration: Option<Duration>, max_in_flight: usize, shape: LoadShape) -> Arc<Self> {
         Arc::new(SharedClientLimits {
             duration,
             shape,

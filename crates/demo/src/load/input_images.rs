@@ -71,32 +71,8 @@ pub fn generate(seed: u64) -> Result<Vec<InputImage>, InputImageError> {
     Ok(images)
 }
 
-/// Images loaded from the user's directory.
-#[derive(Debug)]
-pub(crate) struct LoadedImages {
-    /// The images, sorted by file name.
-    pub pictures: Vec<InputImage>,
-    /// Names of the files that cannot be used.
-    pub skipped: Vec<String>,
-}
-
 /// Capacity required for the demo's label.
 const MIN_LABEL_CAPACITY_BYTES: u64 = 64;
-
-/// Loads every image in `directory` (not recursively), detecting images by content rather than by name. Label capacity
-/// is checked only if `check_label_capacity` is set, because that requires decoding each image.
-///
-/// # Errors
-/// Fails if the directory cannot be read, or contains no usable images.
-pub(crate) fn load(directory: &Path, check_label_capacity: bool) -> Result<LoadedImages, InputImageError> {
-    // `load_usable` checks the capacity only for a run that labels images. `Mix` is a run that both seals and labels,
-    // so it still accepts the images that cannot be labeled.
-    let mix = if check_label_capacity { OperationMix::Mix } else { OperationMix::Seal };
-    let mut skipped = Vec::new();
-    let mut record_skipped = |name, _reason| skipped.push(name);
-    let pictures = load_usable(directory, mix, &ImageSizeLimits::default(), &mut record_skipped)?;
-    Ok(LoadedImages { pictures, skipped })
-}
 
 /// Loads the images that a run can use, and passes each other file's name and the reason to `on_skipped`.
 pub(crate) fn load_usable(
@@ -195,6 +171,18 @@ mod tests {
         image_cloud_image::test_images::generate(1, 2).unwrap().file
     }
 
+    #[derive(Debug)]
+    struct Loaded {
+        images: Vec<InputImage>,
+        skipped: Vec<String>,
+    }
+
+    fn load(directory: &Path, mix: OperationMix) -> Result<Loaded, InputImageError> {
+        let mut skipped = Vec::new();
+        let images = load_usable(directory, mix, &ImageSizeLimits::default(), &mut |name, _| skipped.push(name))?;
+        Ok(Loaded { images, skipped })
+    }
+
     #[test]
     fn generated_images_are_deterministic_with_realistic_sizes() {
         let images = generate(42).unwrap();
@@ -219,7 +207,7 @@ mod tests {
     fn names_are_those_that_an_encrypted_image_returns() {
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join("\u{200e}photo.jpg"), small_jpeg()).unwrap();
-        assert_eq!(load(directory.path(), false).unwrap().pictures[0].name, "photo.jpg");
+        assert_eq!(load(directory.path(), OperationMix::Seal).unwrap().images[0].name, "photo.jpg");
     }
 
     #[test]
@@ -235,12 +223,12 @@ mod tests {
             fs::write(directory.path().join(name), prefix).unwrap();
             File::options().write(true).open(directory.path().join(name)).unwrap().set_len(65 << 20).unwrap();
         }
-        let loaded = load(directory.path(), true).unwrap();
+        let loaded = load(directory.path(), OperationMix::Mix).unwrap();
         let properties = |number: usize| {
-            let InputImage { format, size, takes_label, .. } = loaded.pictures[number];
+            let InputImage { format, size, takes_label, .. } = loaded.images[number];
             (format, size, takes_label)
         };
-        assert_eq!(loaded.pictures.len(), 2);
+        assert_eq!(loaded.images.len(), 2);
         assert_eq!([properties(0), properties(1)], [("jpeg", (640, 480), true), ("heic", (0, 0), false)]);
         assert_eq!(loaded.skipped, ["notes.png", "oversized.jpg", "sealed.png", "video.mp4"]);
     }
@@ -251,8 +239,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join("two\nlines.heic"), b"\0\0\0\x18ftypheic\0\0\0\0mif1heic").unwrap();
         fs::write(directory.path().join("\x1b[31m.txt"), "not an image").unwrap();
-        let loaded = load(directory.path(), false).unwrap();
-        assert_eq!(loaded.pictures[0].name, "two?lines.heic");
+        let loaded = load(directory.path(), OperationMix::Seal).unwrap();
+        assert_eq!(loaded.images[0].name, "two?lines.heic");
         assert_eq!(loaded.skipped, ["?[31m.txt"]);
     }
 
@@ -261,7 +249,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join("notes.txt"), "x").unwrap();
         for path in [directory.path().to_owned(), directory.path().join("missing")] {
-            let error = load(&path, true).unwrap_err().to_string();
+            let error = load(&path, OperationMix::Mix).unwrap_err().to_string();
             assert!(error.contains("--images") && error.contains(&path.display().to_string()), "{error}");
         }
     }

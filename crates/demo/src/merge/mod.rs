@@ -1,6 +1,6 @@
 //! `demo merge RUN…`: combines runs that several client machines sent to one cluster at the same time.
 
-pub mod combine;
+pub(crate) mod combine;
 mod images;
 
 use std::path::{Path, PathBuf};

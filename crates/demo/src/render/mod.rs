@@ -3,18 +3,18 @@
 pub(crate) mod chart;
 pub(crate) mod distribution;
 mod elections;
-pub mod files;
-pub mod hdr_histogram;
+pub(crate) mod files;
+pub(crate) mod hdr_histogram;
 pub(crate) mod headline;
 pub mod html;
 pub mod json;
 pub(crate) mod page;
 pub(crate) mod run_conditions;
-pub mod sections;
+pub(crate) mod sections;
 pub mod summary;
-pub mod svg;
+pub(crate) mod svg;
 pub(crate) mod table;
-pub mod text;
+pub(crate) mod text;
 mod utilization;
 
 #[cfg(test)]

@@ -15,7 +15,6 @@ use crate::analyze::failure::NodeFailureReport;
 use crate::analyze::report::{LoadTestReport, RunReport};
 use crate::format::format_count;
 use crate::render::chart::{self, Canvas, Fill, Panel, Point, Scale, Stroke, format_tick, round_up};
-pub(crate) use crate::render::chart::{STYLE, escape};
 
 /// The chart starts with one lane per node: a horizontal strip that shows the node's state.
 const LANES_TOP: f64 = 28.0;

@@ -166,19 +166,26 @@ mod tests {
     #[test]
     fn one_value_applies_to_all_nodes_and_a_list_to_each() {
         let arguments = ConditionArguments { delay: vec![50], workers: vec![1, 2, 8], ..Default::default() };
-        let conditions = RunConditions::new(&arguments, &arguments.node_jobs(3, 2, 10));
+        let conditions = RunConditions::new(&arguments, &arguments.node_jobs(&JobsConfig::default(), 3, 2, 10));
         let nodes: Vec<_> = conditions.nodes.iter().map(|node| (node.node.0, node.workers, node.delay_ms)).collect();
         assert_eq!(nodes, [(1, 1, Some(50)), (2, 2, Some(50)), (3, 8, Some(50))]);
         assert_eq!(conditions.uniform_workers(), None);
 
         let defaults = ConditionArguments::default();
-        assert_eq!(RunConditions::new(&defaults, &defaults.node_jobs(3, 8, 10)).uniform_workers(), Some(2));
+        assert_eq!(
+            RunConditions::new(&defaults, &defaults.node_jobs(&JobsConfig::default(), 3, 8, 10)).uniform_workers(),
+            Some(2)
+        );
     }
 
     #[test]
     fn every_node_can_queue_all_concurrent_requests() {
         let arguments = ConditionArguments { workers: vec![1, 3, 100], ..Default::default() };
-        let queues: Vec<u32> = arguments.node_jobs(3, 2, 1000).iter().map(|jobs| jobs.waiting_per_worker).collect();
+        let queues: Vec<u32> = arguments
+            .node_jobs(&JobsConfig::default(), 3, 2, 1000)
+            .iter()
+            .map(|jobs| jobs.waiting_per_worker)
+            .collect();
         assert_eq!(queues, [1000, 334, 32]);
     }
 }

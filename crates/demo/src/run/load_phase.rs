@@ -39,7 +39,6 @@ use crate::load::share_workload::reconcile::ViewReconciliationTotals;
 use crate::load::verification_workers::{
     self, ResponseVerifyMode, VerdictBoard, VerificationQueue, VerificationStats, VerificationWorkers,
 };
-use crate::load::write_probe::WriteProbeSample;
 use crate::run::instruments::{Instruments, Measurements};
 use crate::run::node_conditions::fail_at_random;
 use crate::run::nodes_down::NodesDown;
@@ -53,13 +52,9 @@ const RECOVERY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The results of the load phase.
 pub(crate) struct LoadTestResult {
-    /// One record per request, in plan order.
-    pub records: Vec<LoadRequestRecord>,
     /// Verification counts and cost.
     pub verification: VerificationStats,
     pub start_unix_ms: u64,
-    /// Probe writes to the key-value store during the load. Empty for an attached cluster.
-    pub writes: Vec<WriteProbeSample>,
     /// CPU time and memory of the demo process.
     pub demo_process: ResourceUsage,
     /// Notes for the report.
@@ -74,7 +69,6 @@ pub(crate) struct LoadTestResult {
 
 /// The results of a load phase whose records went to a sink.
 pub(crate) struct RecordedLoad<S> {
-    /// `result.records` and `result.writes` are empty. That data is in `sink` and `measurements` instead.
     pub result: LoadTestResult,
     pub sink: S,
     pub measurements: Measurements,
@@ -101,7 +95,7 @@ pub(crate) async fn run_load_into<S: RecordSink>(
     let (threads, verification_queue, record_sender) = ResponseThreads::start(prepared, sink, warm_up)?;
 
     // Set up the clients. `start` is the start of the measured load, which follows the warm-up.
-    let limits = SharedClientLimits::with_shape(conditions.duration, prepared.max_in_flight as usize, shape);
+    let limits = SharedClientLimits::new(conditions.duration, prepared.max_in_flight as usize, shape);
     let (stop_sender, stop_receiver) = watch::channel(false);
     // While this guard exists, a slow terminal cannot stall the load.
     let _non_blocking_output = NonBlockingOutput::begin();
@@ -167,7 +161,7 @@ async fn run_measured_load(
     let load_phase = signals.run_until_interrupted(async {
         tokio::select! {
             () = &mut *clients_done => {}
-            () = driver.drive_with(live_stats) => {}
+            () = driver.drive(live_stats) => {}
             () = down.renew(prepared) => {}
         }
     });
@@ -193,10 +187,8 @@ fn assemble_result(
     let Recovery { all_recovered, view_counts } = recovery.unwrap_or_default();
     let notes = take_report_notes(driver, prepared, interrupted_by.is_some());
     LoadTestResult {
-        records: Vec::new(),
         verification,
         start_unix_ms,
-        writes: Vec::new(),
         demo_process: measurements.demo_process.clone(),
         notes,
         cut_short_by: interrupted_by,

@@ -4,24 +4,24 @@
 //! started itself. It is `None` for an *attached* cluster, which was already running (`--attach`).
 
 mod client_command;
-pub mod conditions;
+pub(crate) mod conditions;
 pub mod dashboard;
 pub(crate) mod describe;
-pub mod idle_after_report;
+pub(crate) mod idle_after_report;
 mod idle_load;
 mod instruments;
-pub mod load_phase;
+pub(crate) mod load_phase;
 mod node_conditions;
 pub(crate) mod nodes_down;
-pub mod options;
+pub(crate) mod options;
 pub(crate) mod resolve;
-pub mod scenario_driver;
-pub mod setup;
+pub(crate) mod scenario_driver;
+pub(crate) mod setup;
 mod setup_error;
 mod setup_images;
-pub mod shape_arguments;
+pub(crate) mod shape_arguments;
 pub(crate) mod spec;
-pub mod team_arguments;
+pub(crate) mod team_arguments;
 
 use std::path::Path;
 

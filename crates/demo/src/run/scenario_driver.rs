@@ -61,13 +61,8 @@ pub(crate) struct FailureScenarioDriver {
 
 impl FailureScenarioDriver {
     /// Runs the scenario and updates the progress bar indefinitely. The caller drops the future when the clients
-    /// finish.
-    pub async fn drive(&mut self) {
-        self.drive_with(&SharedRequestStats::default()).await;
-    }
-
-    /// Like [`drive`](Self::drive), and also shows the P95 of the last second.
-    pub(crate) async fn drive_with(&mut self, stats: &SharedRequestStats) {
+    /// finish. The bar also shows the P95 of the last second.
+    pub(crate) async fn drive(&mut self, stats: &SharedRequestStats) {
         let mut ticks = Ticker::new(STEP_INTERVAL);
         let mut rate_meter = RequestRateMeter::default();
         let mut p95_text = String::new();
@@ -102,7 +97,7 @@ impl FailureScenarioDriver {
     pub async fn step(&mut self, done: u64, snapshot: &PolledClusterState) {
         let Some(scenario) = &mut self.scenario else { return };
         let observed = build_observation(now().since(self.start), done, snapshot);
-        for command in scenario.step_with_members(&observed, &self.observer.members()) {
+        for command in scenario.step(&observed, &self.observer.members()) {
             let at_unix_ms = self.observer.now_ms();
             match execute_command(&self.cluster, self.inputs.as_ref(), &command).await {
                 Ok(_) => {

@@ -5,10 +5,10 @@
 //! aggregates their reports, and `text`, `html`, `charts` and `data` render the result. [`comparison`] compares two
 //! recorded results. Only this module, [`child`] and [`comparison`] perform I/O.
 
-pub mod axis;
+pub(crate) mod axis;
 mod charts;
-pub mod child;
-pub mod comparison;
+pub(crate) mod child;
+pub(crate) mod comparison;
 mod conditions;
 mod contest;
 mod data;
@@ -16,7 +16,7 @@ mod figures;
 mod findings;
 mod html;
 mod measurements;
-pub mod plan;
+pub(crate) mod plan;
 mod results;
 mod run_notes;
 mod setup;

@@ -10,7 +10,7 @@ use image_cloud_base::config::max_supported_version;
 use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::protocol::job::{EncryptionRequest, EncryptionResponse, JobAnnouncementBatch};
 use image_cloud_base::protocol::placement::PlacementHints;
-use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
+use image_cloud_base::protocol::state_sync::StateSyncResponse;
 use image_cloud_base::protocol::status::NodeStatus;
 use image_cloud_base::time;
 use image_cloud_base::units::format::format_size;
@@ -26,7 +26,7 @@ use crate::supervisor::isolate;
 /// A recovering peer's request for the coordinator, the placement table and the log index to catch up to.
 #[derive(Message)]
 #[rtype(result = "StateSyncResponse")]
-pub(crate) struct GetSyncState(pub StateSync);
+pub(crate) struct GetSyncState;
 
 /// A client's request to assign announced image jobs to nodes.
 #[derive(Message)]

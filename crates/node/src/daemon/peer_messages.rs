@@ -96,7 +96,7 @@ impl PeerMessageHandler for InboundPeerHandler {
         let node = self.node.shared.node();
         let peer = request.node;
         log_message(node, Endpoint::Node(peer), Endpoint::Node(node), &request);
-        match self.node.actor.send(GetSyncState(request)).await {
+        match self.node.actor.send(GetSyncState).await {
             Ok(response) => {
                 log_message(node, Endpoint::Node(node), Endpoint::Node(peer), &response);
                 response

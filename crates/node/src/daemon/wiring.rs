@@ -494,5 +494,5 @@ fn build_job_queue(shared: &SharedNodeState, config: &ClusterConfig, worker_cont
     let settings = job_admission_settings(config);
     let workers = start_pool(settings.workers, worker_context, shared.worker_limit.clone());
     let decode_bytes = config.limits.decode_memory_mib * MIB;
-    JobQueue::for_node(shared.member.node, settings, decode_bytes, worker_context.limits.clone(), workers.recipient())
+    JobQueue::new(shared.member.node, settings, decode_bytes, worker_context.limits.clone(), workers.recipient())
 }

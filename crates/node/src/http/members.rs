@@ -38,7 +38,7 @@ pub async fn change(
     change: SmallJsonBody<MembershipChangeRequest>,
 ) -> Result<HttpResponse, ApiError> {
     let expected_commit = parse_precondition(&request)?;
-    Ok(HttpResponse::Ok().json(node.membership.change_if(change.0, expected_commit).await?))
+    Ok(HttpResponse::Ok().json(node.membership.change(change.0, expected_commit).await?))
 }
 
 fn parse_precondition(request: &HttpRequest) -> Result<Option<u64>, ApiError> {

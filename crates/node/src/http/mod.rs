@@ -52,7 +52,6 @@ use actix_web::{App, web};
 
 pub(crate) use admin_token::AdminTokenFile;
 pub(crate) use authorization::HttpAccessPolicy;
-pub(crate) use chunked_body::MemoryReservationGuard;
 pub use openapi::openapi_json;
 pub(crate) use server::RunningHttpServer;
 pub(crate) use share_page::serve_share_links;

@@ -23,7 +23,7 @@ use image_cloud_base::protocol::load::JobWork;
 use image_cloud_base::protocol::placement::NodeReport;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::time::{self, MonotonicTime};
-use image_cloud_core::job_admission::{CompletedJob, JobAdmissionSettings, JobCounters};
+use image_cloud_core::job_admission::{CompletedJob, JobAdmissionSettings};
 use image_cloud_core::job_scheduler::{JobTerms, Ticket};
 use image_cloud_image::{ImageSizeLimits, ImageTask};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
@@ -51,18 +51,7 @@ pub(crate) struct JobQueue {
 impl JobQueue {
     /// Creates a queue for the already running `workers`. `decode_budget_bytes` limits the total memory of
     /// concurrently decoded images.
-    pub fn new(
-        settings: JobAdmissionSettings,
-        decode_budget_bytes: u64,
-        limits: ImageSizeLimits,
-        workers: Recipient<QueuedImageJob>,
-    ) -> Self {
-        // Node IDs start at 1, so this queue belongs to no node.
-        JobQueue::for_node(NodeId(0), settings, decode_budget_bytes, limits, workers)
-    }
-
-    /// Like [`JobQueue::new`], and tells the load formula which node this is.
-    pub(crate) fn for_node(
+    pub(crate) fn new(
         node: NodeId,
         settings: JobAdmissionSettings,
         decode_budget_bytes: u64,
@@ -80,12 +69,6 @@ impl JobQueue {
             workers,
             limits,
         }
-    }
-
-    /// Returns the smoothed load, the instantaneous load and the counters.
-    pub fn load(&self) -> (NodeLoad, NodeLoad, JobCounters) {
-        let LoadSample { load: smoothed, pressure: instantaneous, counters, .. } = self.sample_load();
-        (smoothed, instantaneous, counters)
     }
 
     /// Returns the load with all its details.
@@ -432,6 +415,8 @@ mod tests {
     use image_cloud_base::protocol::job::SealedImageEncoding;
     use image_cloud_image::ImageAccessTerms;
 
+    use image_cloud_core::job_admission::JobCounters;
+
     use super::*;
 
     struct StoppedWorker;
@@ -460,7 +445,7 @@ mod tests {
         };
         // Dropping the context closes the mailbox.
         let workers = Context::<StoppedWorker>::new().address();
-        let queue = JobQueue::new(settings, 2048, ImageSizeLimits::default(), workers.recipient());
+        let queue = JobQueue::new(NodeId(1), settings, 2048, ImageSizeLimits::default(), workers.recipient());
         let work = ImageTask::Seal {
             form: SealedImageEncoding::Compact,
             name: "a.png".to_owned(),
@@ -473,7 +458,7 @@ mod tests {
 
         let error = job.run(async { Ok::<_, ProblemDetails>(Bytes::from_static(b"png")) }).await.unwrap_err();
         assert_eq!(error, ProblemDetails::new(ProblemCode::Dropped, "the node is stopping"));
-        let (_, _, counters) = queue.load();
+        let counters = queue.sample_load().counters;
         assert_eq!(counters, JobCounters { accepted: 1, ..JobCounters::default() });
         assert_eq!(queue.free_decode_bytes(), 2048);
     }

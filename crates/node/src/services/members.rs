@@ -164,16 +164,12 @@ impl MembershipService {
     }
 
     /// Executes a membership change, forwarding it to the leader if necessary. A departing leader first transfers
-    /// leadership, and its successor executes the change.
+    /// leadership, and its successor executes the change. With `if_membership`, the change applies only to the
+    /// membership at that log position.
     ///
     /// # Errors
     /// Fails if the change is rejected or its outcome is unknown.
-    pub async fn change(&self, request: MembershipChangeRequest) -> Result<MembershipChangeResponse, ProblemDetails> {
-        self.change_if(request, None).await
-    }
-
-    /// Like [`change`](Self::change), but only if the current membership has the log position `if_membership`.
-    pub(crate) async fn change_if(
+    pub(crate) async fn change(
         &self,
         request: MembershipChangeRequest,
         if_membership: Option<u64>,

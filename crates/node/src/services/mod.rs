@@ -18,7 +18,7 @@ mod users;
 
 pub(crate) use blobs::{BlobCounters, BlobDiskGuard, BlobDownload, BlobReport};
 pub(crate) use blobs::{BlobDirectoryContents, Bucket, blob_search_path, claim_blob_directory};
-pub(crate) use blobs::{BlobService, BlobStore, BlobTransferPermit, BlobWriter, store_problem};
+pub(crate) use blobs::{BlobService, BlobStore, BlobWriter, store_problem};
 pub(crate) use health_warnings::health_warnings;
 pub(crate) use health_warnings::{SLOW_DISK_WARNING, slow_disk_warning};
 pub(crate) use ledger::{HELD_REQUEST_PERMITS, KvQuery, KvQueryResult, LedgerService};

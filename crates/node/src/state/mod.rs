@@ -6,7 +6,7 @@ mod reachability;
 mod shared;
 pub(crate) mod worker_limit;
 
-pub mod quorum;
+pub(crate) mod quorum;
 
 pub(crate) use cluster_keys::{ClusterKeyFileCache, KEY_CACHE_TTL};
 pub use shared::NodeLeadershipView;

@@ -10,14 +10,14 @@
 
 pub mod dial;
 pub use image_cloud_base::dns;
-pub mod failure_gate;
+pub(crate) mod failure_gate;
 pub mod faults;
-pub mod framing;
+pub(crate) mod framing;
 pub mod lan_addresses;
 pub mod log_position;
 mod peer_pauses;
 mod rate_limited_log;
-pub mod tls;
+pub(crate) mod tls;
 mod tls_error;
 
 mod connector;

@@ -16,12 +16,12 @@
 //! | [`lesson_panel`] | The panel that shows a lesson, i.e. a guided demonstration |
 //! | `page.html`, `style.css`, `script.js`, `rates.js` | Rendering only |
 
-pub mod added_load;
+pub(crate) mod added_load;
 mod event_text;
 pub mod fault_buttons;
 pub mod history;
 pub mod lesson_panel;
-pub mod poller;
+pub(crate) mod poller;
 pub mod replay;
 pub mod request_stats;
 pub mod run_totals;

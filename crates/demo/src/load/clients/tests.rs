@@ -81,7 +81,7 @@ async fn run(
     stop: watch::Receiver<bool>,
 ) -> LoadClientTestResult {
     let max_in_flight_per_client = 8;
-    let limits = SharedClientLimits::new(None, max_in_flight_per_client);
+    let limits = SharedClientLimits::new(None, max_in_flight_per_client, LoadShape::default());
     run_with_limits(fake, clients, requests_each, model, stop, &limits).await
 }
 
@@ -230,7 +230,7 @@ async fn request_that_panics_is_recorded_and_the_client_continues() {
 async fn run_timed(clients: u32, model: RequestArrivalModel, max_in_flight: usize) -> (Vec<LoadRequestRecord>, u64) {
     let (_sender, stop) = stop_channel();
     let fake = Arc::new(FakeLoadTestTarget { latency: Duration::from_millis(300), ..FakeLoadTestTarget::default() });
-    let limits = SharedClientLimits::new(Some(Duration::from_millis(100)), max_in_flight);
+    let limits = SharedClientLimits::new(Some(Duration::from_millis(100)), max_in_flight, LoadShape::default());
     let result = run_with_limits(fake, clients, u32::MAX, model, stop, &limits).await;
     (result.records, limits.delayed_requests())
 }
@@ -239,7 +239,7 @@ async fn run_timed(clients: u32, model: RequestArrivalModel, max_in_flight: usiz
 async fn ramp_holds_each_client_back_until_its_start() {
     let (_sender, stop) = stop_channel();
     let shape = LoadShape { ramp: Duration::from_millis(200), ..LoadShape::default() };
-    let limits = SharedClientLimits::with_shape(None, 1, shape);
+    let limits = SharedClientLimits::new(None, 1, shape);
     let result = run_with_limits(Arc::default(), 2, 3, RequestArrivalModel::Closed, stop, &limits).await;
     assert_eq!(result.records.len(), 6);
     for record in result.records {
@@ -270,7 +270,7 @@ async fn requests_without_a_slot_are_counted_and_dropped_when_a_timed_run_ends()
 
 #[test]
 fn timed_run_spreads_its_verification_sample_over_time() {
-    let limits = SharedClientLimits::new(Some(Duration::from_secs(10)), 1);
+    let limits = SharedClientLimits::new(Some(Duration::from_secs(10)), 1, LoadShape::default());
     let is_selected = |at_ms: &u64| {
         limits.try_select_for_verification(
             ResponseVerifyMode::Sample(4),

@@ -10,8 +10,8 @@
 //! 2. For each request, `next` chooses an operation and `send` performs it.
 //! 3. `prove` uses [`reconcile`] to check that the cluster counted exactly the views that the recipients received.
 
-pub mod plan;
-pub mod reconcile;
+pub(crate) mod plan;
+pub(crate) mod reconcile;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -49,8 +49,9 @@ async fn progress_line_shows_the_counters_and_the_nodes() {
             tokio::task::yield_now().await;
         }
     };
+    let stats = Default::default();
     tokio::select! {
-        () = driver.drive() => {}
+        () = driver.drive(&stats) => {}
         () = first_redraw => {}
     }
     assert_eq!(prepared.progress.position_and_message(), (7, "0 req/s  3 failed  nodes 2 Recovering".to_owned()));

@@ -50,6 +50,7 @@ impl RunSpec {
     }
 }
 
+#[cfg(test)]
 impl DemoRunOptions {
     /// Validates the arguments and applies defaults. Uses `fresh_seed` if no seed is given.
     ///
@@ -61,6 +62,7 @@ impl DemoRunOptions {
     }
 }
 
+#[cfg(test)]
 impl From<DemoRunOptions> for ResolvedRun {
     fn from(options: DemoRunOptions) -> ResolvedRun {
         ResolvedRun::new(&options.arguments.clone().into(), options)

@@ -29,7 +29,7 @@ impl OwnNodes {
     pub(super) fn new(spec: &RunSpec, nodes: u16, failures: FailureInjectionMode, cores: usize) -> OwnNodes {
         let settings = apply_options(spec.configured.clone(), spec, nodes, failures);
         let concurrent_requests = spec.arguments.concurrent_requests();
-        let mut jobs = spec.arguments.conditions.node_jobs_from(&settings.jobs, nodes, cores, concurrent_requests);
+        let mut jobs = spec.arguments.conditions.node_jobs(&settings.jobs, nodes, cores, concurrent_requests);
         for (index, jobs) in jobs.iter_mut().enumerate() {
             jobs.simulated_load = value_for_node(&spec.simulated_load, index).unwrap_or(jobs.simulated_load);
         }
@@ -112,13 +112,9 @@ impl ConditionArguments {
     ///
     /// Every node can queue all `concurrent_requests`. With shorter queues, a run with many clients would measure their
     /// backoff after rejections instead of the cluster.
-    pub fn node_jobs(&self, nodes: u16, cores: usize, concurrent_requests: u32) -> Vec<JobsConfig> {
-        self.node_jobs_from(&JobsConfig::default(), nodes, cores, concurrent_requests)
-    }
-
-    /// Like [`Self::node_jobs`], but starts from the `configured` settings. The queues are lengthened only if
-    /// `configured` has the default queue length.
-    fn node_jobs_from(
+    ///
+    /// They start from the `configured` settings, whose queues are lengthened only if they have the default length.
+    pub(crate) fn node_jobs(
         &self,
         configured: &JobsConfig,
         nodes: u16,

@@ -19,7 +19,8 @@ fn snapshot(down: &[u16]) -> PolledClusterState {
 fn driver_with_nodes_down(down: &[u16]) -> FailureScenarioDriver {
     let mut scenario =
         FailureScenario::new(FailureScenarioSettings { total: 100, ending: FailureEndTrigger::OnCommand });
-    scenario.step(&build_observation(Duration::ZERO, 30, &snapshot(down)));
+    let observed = build_observation(Duration::ZERO, 30, &snapshot(down));
+    scenario.step(&observed, &crate::test_fixtures::members_of(&observed));
     let settings = ClientSettings::new(vec!["http://127.0.0.1:1".parse().unwrap()], 0);
     FailureScenarioDriver {
         cluster: Cluster::new(settings.clone()).unwrap(),

@@ -91,11 +91,6 @@ impl BlobStore {
     }
 
     /// Opens a blob and verifies its hash. A corrupt blob is set aside, so that it is fetched again from a peer.
-    pub fn open(&self, blob: BlobRef) -> Option<File> {
-        self.verify(blob).ok()
-    }
-
-    /// Like [`open`](Self::open), this sets a corrupt copy aside, but it also returns the reason for a failure.
     pub(super) fn verify(&self, blob: BlobRef) -> Result<File, CopyError> {
         let path = self.path(blob.hash);
         let file = match open_if_intact(&path, blob.hash)? {
@@ -127,16 +122,6 @@ impl BlobStore {
         if remove_file(&self.corrupt_path(hash)).is_ok() {
             log::info!("replaced corrupt blob {}", self.path(hash).display());
         }
-    }
-
-    /// Reads the chunk at `offset`. The chunk is empty at the end of the blob.
-    pub fn read_chunk(&self, blob: BlobRef, offset: u64) -> Option<Vec<u8>> {
-        if !self.has(blob) {
-            return None;
-        }
-        // A transfer starts at offset 0, so verify the whole blob at that point.
-        let file = if offset == 0 { self.open(blob)? } else { File::open(self.path(blob.hash)).ok()? };
-        read_chunk_at(file, offset).ok()
     }
 
     /// Returns the free space on the directory's disk. The directory need not exist yet.
@@ -344,8 +329,8 @@ mod tests {
         }
         assert!(!store.has(expected) && file_count(&store) == 0, "no partial file may remain");
         put(&store, expected, b"picture").await.unwrap();
-        assert_eq!(store.read_chunk(expected, 0).as_deref(), Some(&b"picture"[..]));
-        assert_eq!(store.read_chunk(expected, 7).as_deref(), Some(&b""[..]), "the chunk at EOF must be empty");
+        assert_eq!(read_chunk_at(store.verify(expected).unwrap(), 0).unwrap(), b"picture");
+        assert_eq!(read_chunk_at(store.verify(expected).unwrap(), 7).unwrap(), b"", "the chunk at EOF must be empty");
         let full_store = BlobStore { reserved: u64::MAX, ..store };
         assert!(matches!(put(&full_store, blob_ref(b"other"), b"other").await, Err(BlobStoreError::Full { .. })));
     }
@@ -356,7 +341,7 @@ mod tests {
         let blob = blob_ref(b"picture");
         put(&store, blob, b"picture").await.unwrap();
         fs::write(store.path(blob.hash), b"picturE").unwrap();
-        assert!(store.read_chunk(blob, 0).is_none());
+        assert!(store.verify(blob).is_err());
         assert!(!store.has(blob));
         assert_eq!(fs::read(store.corrupt_path(blob.hash)).unwrap(), b"picturE");
     }
@@ -366,7 +351,7 @@ mod tests {
         let (_directory, store) = temp_store();
         let [good, bad] = [blob_ref(b"good"), blob_ref(b"bad")];
         assert_eq!(store.write_batch(&[(bad, "BAD".into()), (good, "good".into())]).unwrap(), [good]);
-        assert!(store.open(good).is_some() && file_count(&store) == 1);
+        assert!(store.verify(good).is_ok() && file_count(&store) == 1);
     }
 
     #[test]

@@ -1,10 +1,12 @@
 //! `client heal`: clears all simulated link faults and added load.
 
+use image_cloud_client::NetworkLinkFaults;
+
 use futures::future::join_all;
 use image_cloud_base::id::NodeId;
 use image_cloud_client::SimulatedFailureTarget;
 
-use crate::commands::faults::network_faults::{Faults, LinkFaultEditor, format_node_ids};
+use crate::commands::faults::network_faults::{LinkFaultEditor, format_node_ids};
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::CommandError;
 use crate::support::output::OutputFormat;
@@ -25,7 +27,7 @@ pub struct HealNetworkArguments {
 pub async fn run(arguments: &HealNetworkArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let cluster = target.open()?;
     let mut editor = LinkFaultEditor::load(&cluster).await?;
-    editor.faults = Faults::default();
+    editor.faults = NetworkLinkFaults::default();
     let nodes = editor.nodes();
     let nodes_with_added_load = &editor.nodes_with_added_load;
 

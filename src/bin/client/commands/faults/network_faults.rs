@@ -7,9 +7,8 @@ use std::str::FromStr;
 use futures::future::join_all;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::status::NodeStatus;
-pub use image_cloud_client::NetworkLinkFaults as Faults;
 use image_cloud_client::api::describe_command_error;
-use image_cloud_client::{ClientError, Cluster, NodeStatusResult};
+use image_cloud_client::{ClientError, Cluster, NetworkLinkFaults, NodeStatusResult};
 use serde_json::json;
 
 use crate::support::exit_codes::{CliExitCode, CommandError, without_hints};
@@ -95,7 +94,7 @@ pub struct LinkFaultEditor {
     /// Unreachable addresses whose node ID is unknown.
     unknown_addresses: Vec<String>,
     /// The active faults. Commands modify them before calling [`LinkFaultEditor::apply`].
-    pub faults: Faults,
+    pub faults: NetworkLinkFaults,
 }
 
 enum Reachability {
@@ -122,7 +121,7 @@ impl LinkFaultEditor {
             standby_nodes: BTreeSet::new(),
             nodes_with_added_load: BTreeSet::new(),
             unknown_addresses: Vec::new(),
-            faults: Faults::from_reports(reports),
+            faults: NetworkLinkFaults::from_reports(reports),
         };
         for report in reports {
             match &report.result {

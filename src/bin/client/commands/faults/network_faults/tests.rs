@@ -43,7 +43,7 @@ fn invalid_groups_have_specific_errors() {
 
 #[test]
 fn cut_applies_to_both_ends_and_delay_to_sender() {
-    let mut faults = Faults::default();
+    let mut faults = NetworkLinkFaults::default();
     faults.cut(ONE, TWO);
     assert_eq!(faults.for_node(ONE), [NetworkLinkFault { cut_out: true, ..NetworkLinkFault::none(TWO) }]);
     assert_eq!(faults.for_node(TWO), [NetworkLinkFault { cut_in: true, ..NetworkLinkFault::none(ONE) }]);
@@ -56,7 +56,7 @@ fn cut_applies_to_both_ends_and_delay_to_sender() {
 /// A new partition replaces the cuts but keeps the delays; a new delay keeps the cuts.
 #[test]
 fn cuts_and_delays_are_independent() {
-    let mut faults = Faults::default();
+    let mut faults = NetworkLinkFaults::default();
     let delay = NetworkLinkFault { delay_ms: 50, loss: 0.5, ..NetworkLinkFault::none(TWO) };
     faults.cut(ONE, TWO);
     faults.slow(ONE, TWO, delay);
