@@ -1,8 +1,10 @@
 //! The types that documented signatures mention, so that a program can name them. They are hidden, because
 //! documenting a type would freeze its fields and methods.
 
-pub use image_cloud_base::config::ClusterConfig;
-pub use image_cloud_base::config::secrets::{AdminToken, ClusterConnectionDetails, NodeSecrets, UserIdentityFile};
+pub use image_cloud_base::config::secrets::{
+    AdminToken, ClusterConnectionDetails, NodeCertificateError, NodeSecrets, UserIdentityFile,
+};
+pub use image_cloud_base::config::{ClusterConfig, TextEncodingError};
 pub use image_cloud_base::id::{Incarnation, LogPosition, MemberId, NodeLoad};
 pub use image_cloud_base::identity::{BlobKey, UserPrivateKeys, ViewKey};
 pub use image_cloud_base::protocol::address::HostAndPort;

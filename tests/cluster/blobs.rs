@@ -398,6 +398,23 @@ async fn album_edits_after_restore_do_not_expose_images() {
     assert_eq!(count_viewable_images(&fixture, &trip_url).await, 1, "the next edit should reapply the removal");
 }
 
+/// At cluster version 8, nodes stored their blobs in the root of the directory, even if another cluster owned it.
+#[tokio::test(flavor = "multi_thread")]
+async fn blobs_in_the_root_of_another_cluster_stay_readable() {
+    let mut fixture = SharingFixture::start(&["alice", "bob"]).await;
+    fixture.run_ok("share @photo.png --to bob=1 --user alice").await;
+    fixture.cluster.stop(1).await;
+    let owner_file = fixture.cluster.directory().join("data/kept/cluster.id");
+    let other_cluster = "ab".repeat(32);
+    fs::write(&owner_file, &other_cluster).unwrap();
+
+    fixture.cluster.spawn(1);
+    fixture.cluster.wait_until_stable().await;
+    fixture.run_ok("fetch all --user bob -o @bob/").await;
+    assert!(fixture.read("bob/locked_photo.png") == fixture.read("locked_photo.png"));
+    assert_eq!(fs::read_to_string(owner_file).unwrap(), other_cluster);
+}
+
 mod slow {
     use super::*;
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::job::route;
 use image_cloud_base::protocol::join::RELEASE;
+use image_cloud_base::protocol::log_tail::LogTail;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::test_effort::is_thorough;
 use image_cloud_base::time::now;
@@ -33,29 +34,43 @@ fn log_entries(cluster: &TestCluster, id: u16) -> Vec<String> {
     tail.entries.into_iter().map(|entry| entry.does).collect()
 }
 
-/// Waits until node 1's log records the election of the current coordinator, and returns that log.
-async fn wait_for_election_record(cluster: &TestCluster) -> Vec<String> {
-    wait_for("the election is recorded", async || {
-        let record = format!("was elected in term {}:", cluster.status(1).await?.coordinator?.term);
-        let entries = log_entries(cluster, 1);
-        entries.iter().any(|entry| entry.contains(&record)).then_some(entries)
+/// Waits until node 1's log has an entry that contains `text`, and describes its entries. This asks the node, because
+/// the test cannot open the directory of a later release.
+async fn wait_for_entry(cluster: &TestCluster, text: impl AsyncFn() -> Option<String>) -> Vec<String> {
+    wait_for("node 1 logs the entry", async || {
+        let text = text().await?;
+        let response = testkit::http::get(format!("{}{}?last=100", cluster.url(1), route::LOG)).await.ok()?;
+        let tail: LogTail = serde_json::from_slice(&response.bytes().await.ok()?).ok()?;
+        let entries: Vec<String> = tail.entries.into_iter().map(|entry| entry.does).collect();
+        entries.iter().any(|entry| entry.contains(&text)).then_some(entries)
     })
     .await
 }
 
+/// Waits until node 1's log records the election of the current coordinator, and returns that log.
+async fn wait_for_election_record(cluster: &TestCluster) -> Vec<String> {
+    let record = async || Some(format!("was elected in term {}:", cluster.status(1).await?.coordinator?.term));
+    wait_for_entry(cluster, record).await
+}
+
 async fn assert_starts_at(cluster: &TestCluster, version: ClusterVersion) {
+    let entries = wait_for_election_record(cluster).await;
     for id in NODES {
         let has_version = async || cluster.status(id).await.filter(|status| status.level == version);
         wait_for(&format!("node {id} has version {version}"), has_version).await;
     }
     // A successor may inherit any prefix of the log, so no prefix may have a record without the version.
-    let entries = wait_for_election_record(cluster).await;
     let mut before_records = entries.iter().take_while(|entry| !entry.contains("was elected"));
-    assert!(before_records.any(|entry| entry.contains("cluster version")), "{entries:#?}");
+    assert!(before_records.any(|entry| *entry == format!("cluster version set to {version}")), "{entries:#?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn successor_sets_the_newest_version_that_the_stopped_leader_supports() {
+    tokio::join!(check_successor(ClusterVersion::NEWEST), check_successor(NEXT));
+}
+
+/// The first leader stops before it sets a version, and returns with a release that supports `version`.
+async fn check_successor(version: ClusterVersion) {
     let mut cluster = TestCluster::configure(3, RELAXED_TIMINGS);
     fs::write(cluster.directory().join("first-version"), "").unwrap();
     for id in NODES {
@@ -68,8 +83,8 @@ async fn successor_sets_the_newest_version_that_the_stopped_leader_supports() {
     wait_for("a successor waits for it", async || NODES.into_iter().find(reports_wait)).await;
     cluster.run_client_ok("set color blue").await;
 
-    spawn_release(&mut cluster, first_leader, ClusterVersion::NEWEST);
-    assert_starts_at(&cluster, ClusterVersion::NEWEST).await;
+    spawn_release(&mut cluster, first_leader, version);
+    assert_starts_at(&cluster, version).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -128,7 +143,7 @@ async fn no_write_is_logged_before_the_version() {
     };
     futures::future::join_all(NODES.map(write_early)).await;
 
-    let entries = wait_for_election_record(&cluster).await;
+    let entries = wait_for_entry(&cluster, async || Some("early".to_owned())).await;
     let position = |text| entries.iter().position(|entry| entry.contains(text)).expect(text);
     assert!(position("cluster version") < position("early"), "{entries:#?}");
 }
@@ -143,7 +158,7 @@ async fn node_rejects_writes_until_its_leader_raises_the_version() {
 
     let problem = try_write(&cluster, 1).await.unwrap().unwrap_err();
     assert_eq!(problem.code, ProblemCode::NoClusterId);
-    assert!(problem.retry_after_ms.is_some() && problem.detail.contains("client upgrade finish"), "{problem:?}");
+    assert!(problem.retry_after_ms.is_some() && problem.detail.contains("`client upgrade`"), "{problem:?}");
     let bulk =
         json!({"requests": [{"write": {"id": "1".repeat(32), "operations": [{"op": "add", "key": "n", "by": 1}]}}]});
     let response = cluster.post_json(1, "/api/v1/bulk", &bulk.to_string()).await.text().await.unwrap();

@@ -5,14 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use image_cloud_base::config::secrets::load_or_create;
 use image_cloud_base::id::{ImageId, MemberId, NodeId};
+use image_cloud_base::protocol::blobs::BlobRef;
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::codec;
 use image_cloud_base::protocol::ledger::VersionedKeyValue;
 use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_base::protocol::rights::ImageRightsRecord;
 use image_cloud_base::protocol::user::User;
-use image_cloud_core::ledger::Ledger;
+use image_cloud_core::ledger::{InboxTable, Ledger, ShareLinkTable};
 use image_cloud_node::data_dir::DataDir;
 use image_cloud_node::raft::log_store::{LogStore, SEGMENT_BYTES};
 use image_cloud_node::raft::snapshot::{FileSnapshotStore, SnapshotStore};
@@ -31,26 +33,44 @@ struct OldCluster {
     version: ClusterVersion,
     members: BTreeMap<u16, MemberId>,
     last_entry: LogId,
-    contents: Contents,
+    ledger: Ledger,
 }
 
-/// The part of a ledger that does not expire.
+/// What users have stored in a ledger, except for the key that these tests write.
 #[derive(Debug, PartialEq)]
 struct Contents {
     keys: Vec<VersionedKeyValue>,
     users: Vec<User>,
     images: Vec<(ImageId, ImageRightsRecord)>,
+    inbox: InboxTable,
+    links: ShareLinkTable,
+    blobs: BTreeSet<BlobRef>,
 }
 
 impl Contents {
     fn of(ledger: &Ledger) -> Contents {
         let mut keys = ledger.list(b"", None, usize::MAX).items;
-        keys.retain(|item| item.expires.is_none() && item.key != "after");
+        keys.retain(|item| item.key != "after");
         let users = ledger.users(None, usize::MAX);
-        let mut images: Vec<_> = users.iter().flat_map(|user| ledger.images_of(user.id, None, usize::MAX)).collect();
-        images.retain(|(_, record)| record.expires.is_none());
-        Contents { keys, users, images }
+        let images = users.iter().flat_map(|user| ledger.images_of(user.id, None, usize::MAX)).collect();
+        let inbox = ledger.inbox().clone();
+        let links = ledger.links().clone();
+        Contents { keys, users, images, inbox, links, blobs: ledger.referenced_blobs() }
     }
+}
+
+/// Checks that `raised` has the contents of `old`, less what has expired since the released log was written.
+fn assert_same_contents(old: &Ledger, raised: &Ledger) {
+    let contents = Contents::of(old);
+    assert!(!contents.keys.is_empty() && !contents.users.is_empty() && !contents.images.is_empty(), "{contents:?}");
+    let mut expected = old.clone();
+    expected.upgrade(RAISED);
+    assert_eq!(Contents::of(&expected), contents);
+
+    expected.advance(raised.stamp(), raised.date());
+    assert_eq!(raised.cluster_version(), RAISED);
+    assert_eq!(Contents::of(raised), Contents::of(&expected));
+    assert!(raised.get(b"after").is_some());
 }
 
 impl OldCluster {
@@ -89,14 +109,17 @@ impl OldCluster {
         let snapshots = FileSnapshotStore::open(&raft_of_node_1.join("snapshot")).unwrap();
         snapshots.save(&meta, &codec::encode_snapshot(exported.state()).unwrap()).unwrap();
 
-        let contents = Contents::of(exported.ledger());
-        assert!(!contents.keys.is_empty() && !contents.users.is_empty(), "{contents:?}");
-        OldCluster { cluster, version, members, last_entry, contents }
+        OldCluster { cluster, version, members, last_entry, ledger: exported.ledger().clone() }
     }
 
     /// Leaves the log of a leader that was killed after it had stored the version entry, but before it could send it.
     async fn append_uncommitted_version(&self, id: u16) {
         let term = self.last_entry.leader_id.term + 1;
+        // Without these votes, another node could lead the same term.
+        for voter in NODES {
+            let mut log = open_log(&data_path(&self.cluster, voter));
+            log.save_vote(&Vote::new(term, self.members[&id])).await.unwrap();
+        }
         let log_id = LogId::new_term_index(term, self.last_entry.index() + 1);
         let entry = Entry { log_id, payload: Payload::Normal(RaftCommand::Level(RAISED)) };
         append(&data_path(&self.cluster, id), self.members[&id], &[entry]).await;
@@ -120,9 +143,7 @@ impl OldCluster {
         for (id, member) in &self.members {
             let raft = data_path(&self.cluster, *id).join("raft");
             let exported = ExportedState::load_offline(*member, &raft).await.unwrap();
-            assert_eq!(exported.state().cluster_version(), RAISED, "node {id}");
-            assert_eq!(Contents::of(exported.ledger()), self.contents, "node {id}");
-            assert!(exported.ledger().get(b"after").is_some(), "node {id}");
+            assert_same_contents(&self.ledger, exported.ledger());
         }
     }
 
@@ -174,4 +195,21 @@ async fn version_entry_of_a_killed_leader_is_committed_or_replaced() {
         old.append_uncommitted_version(2).await;
         old.start_and_check(majority, missing).await;
     }
+}
+
+/// `restore` starts a cluster in the same way, but needs the secrets that belong to the backup.
+#[tokio::test(flavor = "multi_thread")]
+async fn node_that_is_rescued_from_old_data_raises_it() {
+    let OldCluster { mut cluster, ledger, .. } = OldCluster::write(ClusterVersion::UNVERSIONED).await;
+    cluster.wipe(1);
+    cluster.wipe(3);
+    load_or_create(&cluster.directory().join("data/cluster"), NodeId(2)).unwrap();
+    cluster.command("cloud-node rescue 2 --yes").run().expect_success();
+    cluster.spawn(2);
+    cluster.wait_until_stable().await;
+    cluster.run_client_ok("set after upgrade").await;
+
+    cluster.kill(2);
+    let exported = ExportedState::load_offline(MemberId::from(2), &data_path(&cluster, 2).join("raft")).await.unwrap();
+    assert_same_contents(&ledger, exported.ledger());
 }

@@ -4,7 +4,7 @@
 //!   omitting one would leave less of that timeout for network delays.
 //! - A follower omits every second heartbeat while the contents stay the same. That does not delay the detection of a
 //!   failure, because the timeout runs from the last heartbeat. This still counts as the *full rate*.
-//! - From cluster version 12, two followers of the same coordinator exchange only *sparse* heartbeats, about four per
+//! - Two followers of the same coordinator exchange only *sparse* heartbeats, about four per
 //!   second. Followers do not depend on each other until one of them loses the coordinator. A change that the next
 //!   election will need (`ElectionFacts`) is still sent immediately.
 

@@ -125,8 +125,8 @@ impl NodeLoadTable {
         }
     }
 
-    /// Places one job of an announcement. The job is added to the client's open jobs in `hints`, so that it counts when the
-    /// announcement's next job is placed. Returns `None` if no node is Active.
+    /// Places one job of an announcement. The job is added to the client's open jobs in `hints`, so that it counts when
+    /// the announcement's next job is placed. Returns `None` if no node is Active.
     pub fn place(&mut self, now: MonotonicTime, job: JobSize, hints: &mut PlacementHints) -> Option<ExplainedChoice> {
         let JobPlacementSettings { arrival_limit: pending_ttl, uncovered_limit: max_pending } = self.settings;
         let model = self.completion_model();

@@ -4,7 +4,7 @@
 //!
 //! | To | When | Needs |
 //! |---|---|---|
-//! | [`ClusterVersion::OLDEST`] | As soon as a node leads | A majority. The handshake admits no peer that lacks this version. |
+//! | [`ClusterVersion::OLDEST`] | As soon as a node leads | A majority: every peer that can connect supports it |
 //! | The newest version that all members support | A new cluster's first election | Every member |
 //! | This binary's newest version | `client upgrade finish` | Every member |
 //!
@@ -119,19 +119,24 @@ async fn raise_to_oldest_version(raft: &RaftNode) {
     let is_too_old = || raft.cluster_version() < ClusterVersion::OLDEST;
     while wait_to_lead_while(raft, is_too_old).await {
         panic_if_requested("first-version");
+        let previous = raft.cluster_version();
         let result = raft.group().propose(RaftCommand::Level(ClusterVersion::OLDEST)).await;
         if result.is_err() {
             tokio::time::sleep(PROPOSAL_RETRY_DELAY).await;
+        } else if has_history(raft) {
+            log::warn!(
+                "node {}: raised the cluster version from {previous} to {}; a rollback to an older release now needs \
+                 a backup",
+                raft.group().me().node,
+                ClusterVersion::OLDEST
+            );
         }
     }
 }
 
 async fn raise_new_cluster(raft: &RaftNode, peers: &PeerPool) {
     let node = raft.group().me().node;
-    let is_new = || {
-        let has_history = raft.group().machine().last_recorded_election().is_some();
-        !has_history && raft.cluster_version() == ClusterVersion::OLDEST
-    };
+    let is_new = || !has_history(raft) && raft.cluster_version() == ClusterVersion::OLDEST;
     let mut is_wait_reported = false;
     while wait_to_lead_while(raft, is_new).await {
         let Err(error) = raise_to_common_version(raft, peers).await else { return };
@@ -141,6 +146,10 @@ async fn raise_new_cluster(raft: &RaftNode, peers: &PeerPool) {
         }
         tokio::time::sleep(HANDSHAKE_RETRY_DELAY).await;
     }
+}
+
+fn has_history(raft: &RaftNode) -> bool {
+    raft.group().machine().last_recorded_election().is_some()
 }
 
 /// Waits until this node leads, and has applied the log that it inherited. Returns `false` once `condition` does not

@@ -28,6 +28,7 @@ pub use bounded_file::read_bounded;
 pub use bucket_url::BucketUrl;
 pub use build_id::with_build_id;
 pub use cluster_version::max_supported_version;
+pub use decode_text_file::TextEncodingError;
 pub use effective_settings::{SettingWithOrigin, SettingsByKey, format_settings};
 pub use file::{ClusterConfig, ConfigError, ConfiguredNode};
 pub use http::{HttpConfig, HttpTlsMode};

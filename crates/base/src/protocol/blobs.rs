@@ -111,8 +111,7 @@ pub enum BlobRequest {
         /// node has the blob.
         from: u64,
     },
-    /// Names the sender's current cluster key, and requests the receiver's cluster keys. Before cluster version 12, the
-    /// receiver sends them only if it has already replaced `current` with a newer key.
+    /// Names the sender's current cluster key, and requests the receiver's cluster keys.
     Keys { current: KeyId },
     /// Several `Piece` requests in one, each given as a blob and a byte offset. A request names at most
     /// [`MAX_BATCH_BLOBS`] blobs, and their chunks total at most [`CHUNK_BYTES`].

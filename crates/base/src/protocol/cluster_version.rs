@@ -10,7 +10,8 @@
 //! 2. An addition is not sent, logged or stored until the cluster version enables it. This also applies to rules that
 //!    all nodes must agree on, such as the effect of a ledger command or a ledger limit.
 //!
-//! Nodes serve only from [`ClusterVersion::OLDEST`]. The versions before it exist only in stored data.
+//! Nodes serve only from [`ClusterVersion::OLDEST`]. The versions before it exist only in stored data, which a leader
+//! raises by itself.
 //!
 //! A release without such additions needs no new version. Versions 7 to 13 are frozen (`tests/levels/`), so the next
 //! addition needs version 14. Gate each addition on a constant of its own below, never on `NEWEST`, which moves.

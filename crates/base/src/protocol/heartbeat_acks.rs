@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::MemberId;
 use crate::time::MonotonicTime;
 
-/// The acknowledgments that accompany each heartbeat from cluster version 11.
+/// The acknowledgments that accompany each heartbeat.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct HeartbeatAcks {

@@ -65,7 +65,7 @@ pub enum LedgerRequest {
     Letter(Box<InboxLedgerCommand>),
     /// A share link table command.
     Link(Box<ShareLinkCommand>),
-    /// Charges an upload to the caller's storage quota before its body is read. Requires cluster version 9.
+    /// Charges an upload to the caller's storage quota before its body is read.
     ReserveUpload {
         signed: SignatureKeyAndTime,
         blob: BlobRef,

@@ -136,7 +136,7 @@ pub struct WorkReport {
     pub service_time: Option<ServiceTime>,
 }
 
-/// The details that accompany each heartbeat from cluster version 9.
+/// The details that accompany each heartbeat.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoadReport {
     pub parts: LoadParts,

@@ -87,7 +87,7 @@ pub enum VersionMismatchError {
         cluster: ClusterVersion,
     },
     /// The peer's binary is too old.
-    #[error("the peer's binary is older than cluster version {cluster}; hint: install {cluster} or later on that node")]
+    #[error("the peer's binary is older than {cluster}, which this node requires; hint: run `client upgrade`")]
     TooOldThere {
         /// The cluster version.
         cluster: ClusterVersion,

@@ -27,7 +27,7 @@ pub(crate) const TOKEN_PURPOSE: &str = "image-cloud link token v1";
 /// HKDF context for deriving the key of a link's image list.
 pub(crate) const LIST_PURPOSE: &str = "image-cloud link list v1";
 
-/// Maximum number of images per link for [`ShareLinkAction::Make`]. Before cluster version 9, it limits all links.
+/// Maximum number of images per link for [`ShareLinkAction::Make`].
 pub const MAX_IMAGES_PER_LINK: usize = 100;
 /// Maximum number of images per link for [`ShareLinkAction::Put`].
 pub const MAX_IMAGES_PER_EDITABLE_LINK: usize = 1_000;
@@ -92,7 +92,7 @@ pub enum ShareLinkAction {
     /// A visitor views an image. Visitors have no user ID, so the command's caller is the [`link_id`].
     View { image: ImageId },
     /// The owner creates or edits a link. Unlike [`Make`](Self::Make), it can also remove images, and change the expiry
-    /// and the views. Requires cluster version 9.
+    /// and the views.
     Put {
         /// The link's new state. `pictures` lists only the images to add.
         link: NewShareLink,

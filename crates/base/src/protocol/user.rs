@@ -122,7 +122,7 @@ pub enum UserAccountCommand {
         until: UnixMillis,
     },
     /// Like [`Invite`](Self::Invite), but safe to retry: it also stores a *receipt* for the request, and creates no
-    /// invitation if that receipt already exists. Administrators only. Requires cluster version 9.
+    /// invitation if that receipt already exists. Administrators only.
     InviteOnce {
         /// The hash of the secret.
         invitation: InvitationId,

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 
 use image_cloud_base::id::NodeId;
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::join::RELEASE;
 use image_cloud_base::protocol::status::NodeStatus;
 use serde::Serialize;
 
@@ -154,7 +153,7 @@ impl ClusterUpgradeStatus {
         if *version < ClusterVersion::OLDEST {
             let next_step = self.step_to_oldest_version();
             return Some(format!(
-                "{releases}; the cluster version is {version}, at which releases from 0.9.0 reject writes. Next: \
+                "{releases}; the cluster version is {version}, so nodes of release 0.9.0 or later reject writes. Next: \
                  {next_step}"
             ));
         }
@@ -186,9 +185,8 @@ impl ClusterUpgradeStatus {
     fn step_to_oldest_version(&self) -> String {
         if !self.nodes_not_supporting(ClusterVersion::OLDEST).is_empty() {
             // Nodes of this release do not talk to such a node, so a rolling upgrade is impossible.
-            return format!(
-                "make a backup, stop all nodes, and start them with release {RELEASE} (see docs/upgrade.md)"
-            );
+            return "make a backup, stop all nodes, and start them with the new release (see docs/upgrade.md)"
+                .to_owned();
         }
         match self.unreachable.first() {
             Some(node) => format!("start node {node}"),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use image_cloud_base::config::secrets::SecretsError;
 use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::share_links::{MAX_IMAGES_PER_EDITABLE_LINK, MAX_IMAGES_PER_LINK};
+use image_cloud_base::protocol::share_links::MAX_IMAGES_PER_EDITABLE_LINK;
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::format_local;
 use image_cloud_base::units::format;
@@ -104,13 +104,13 @@ pub enum SharingError {
     )]
     UnfinishedLease { views: u64, time: Duration },
     /// The cluster does not store images.
-    #[error(
-        "share links require a cluster that stores images; hint: run `client upgrade finish`, or set \
-         limits.kept_user_mib"
-    )]
+    #[error("share links require a cluster that stores images; hint: set limits.kept_user_mib")]
     KeepsNone,
     /// `have` is the number of images that the link would have.
-    #[error("too many images for one share link: {have} {}", format_link_limit(*.have))]
+    #[error(
+        "too many images for one share link: {have} (maximum {MAX_IMAGES_PER_EDITABLE_LINK}); hint: split them \
+         across several links"
+    )]
     LargeLink { have: usize },
     /// Never returned.
     #[error("cannot {change} until the cluster's upgrade is finished")]
@@ -145,17 +145,6 @@ impl SharingError {
     }
 }
 
-/// Describes the limit that `image_count` exceeds. A cluster has a lower limit until its upgrade is finished.
-fn format_link_limit(image_count: usize) -> String {
-    if image_count > MAX_IMAGES_PER_EDITABLE_LINK {
-        return format!("(maximum {MAX_IMAGES_PER_EDITABLE_LINK}); hint: split them across several links");
-    }
-    format!(
-        "(maximum {MAX_IMAGES_PER_LINK} until the cluster's upgrade is finished); hint: ask an administrator to run \
-         `client upgrade finish`, which allows {MAX_IMAGES_PER_EDITABLE_LINK}, or split them across several links"
-    )
-}
-
 /// Describes whether the Access Denied image was saved, for the end of a denial's message.
 fn format_cover_suffix(cover: &Result<Option<String>, OutputWriteError>) -> String {
     match cover {
@@ -172,8 +161,6 @@ mod tests {
     #[test]
     fn messages_state_the_applicable_limit_or_terms() {
         let cases = [
-            (SharingError::LargeLink { have: 101 }, "which allows 1000,"),
-            (SharingError::LargeLink { have: 1_000 }, "1000 (maximum 100 until"),
             (SharingError::LargeLink { have: 1_001 }, "1001 (maximum 1000)"),
             (SharingError::UnfinishedLease { views: 3, time: Duration::from_secs(90) }, "--views 3 --for 90s"),
         ];

@@ -460,7 +460,7 @@ impl ShareLinkEditor<'_> {
         Ok(())
     }
 
-    /// Prepares the reset that [`set_views`](Self::set_views) asked for, or cancels it if no image's views would change.
+    /// Prepares the reset that [`set_views`](Self::set_views) asked for, or cancels it if it would change nothing.
     async fn prepare_view_reset(&mut self) -> Result<(), SharingError> {
         let session = self.session;
         let link_id = self.id();

@@ -127,8 +127,7 @@ impl ShareLinkManifest {
 }
 
 impl ManifestImageEntry {
-    /// Erases everything that describes or decrypts the image. Before cluster version 9, the entry must remain, because
-    /// the ledger still lists the image and clients expect the two to match.
+    /// Erases everything that describes or decrypts the image. The ID stays, so that the commit can revoke it.
     pub fn erase(&mut self) {
         self.key = String::new();
         self.name = String::new();

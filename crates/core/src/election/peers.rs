@@ -7,7 +7,8 @@
 //! An acknowledgment carries an *echo*: the send time of the acknowledged heartbeat, plus the time since that heartbeat
 //! arrived. The original sender subtracts the echo from its own clock to get the round trip.
 //!
-//! Before cluster version 11 there are no acknowledgments, and every node is assumed to have a quorum.
+//! A node of release 0.7 or 0.8 sends no acknowledgments until it has applied its cluster's version entry. It is then
+//! assumed to have a quorum.
 //!
 //! A peer's *report* is what its heartbeats say. A [`MemberId`] names one *incarnation* of a node, i.e. the node with
 //! one particular data directory. The *lease* is the time for which a Raft heartbeat keeps followers from voting.

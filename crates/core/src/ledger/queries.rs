@@ -21,7 +21,7 @@ impl Ledger {
     }
 
     /// Lists the keys with `prefix` in order, starting after `after`. A page holds at most `limit` keys and
-    /// [`MAX_PAGE_BYTES`](super::MAX_PAGE_BYTES) bytes.
+    /// [`MAX_PAGE_BYTES`](super::kv::MAX_PAGE_BYTES) bytes.
     pub fn list(&self, prefix: &[u8], after: Option<&[u8]>, limit: usize) -> KvPage {
         self.kv.list(prefix, after, limit, self.time)
     }

@@ -526,7 +526,7 @@ mod tests {
     fn restart_during_a_lost_connection_has_an_unknown_start() {
         let (at, mut manifest) = (|ms| START_UNIX_MS + ms, test_fixtures::manifest());
         let period = Silence::of_failure(NodeId(1), at(1000), Some(at(9000)));
-        manifest.cluster.silences = vec![Silence { is_down: false, restarted_ms: Some(at(6000)), ..period.into() }];
+        manifest.cluster.silences = vec![Silence { is_down: false, restarted_ms: Some(at(6000)), ..period }];
         let events = [0, 2].map(|index| test_fixtures::events().remove(index));
         let story = analyze(&manifest, &events, &Vec::new()).story.join(" ");
         let expected = "lost contact with node 1 at 1.0 s for 5.0 s. Whether the node or the link failed is unknown; check its log. Node 1, \

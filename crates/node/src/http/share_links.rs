@@ -55,7 +55,6 @@ pub async fn make(
 /// Create or edit a share link
 ///
 /// Adds and removes images, and sets the expiry and the views, in one atomic write. A link holds up to 1,000 images.
-/// Requires cluster version 9.
 #[utoipa::path(put, path = route::SHARE_LINKS, operation_id = "links_put", tag = "letters",
     params(("idempotency-key" = RequestId, Header, description = "Request ID; reuse it in retries")),
     request_body = PutShareLinkRequest, security(("signature" = [])),

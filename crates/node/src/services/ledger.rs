@@ -130,8 +130,8 @@ impl LedgerService {
             return Ok(());
         }
         let detail = format!(
-            "node {} accepts no writes until the cluster has version {}; hint: retry, and if this lasts, make a backup \
-             and run `client upgrade finish`",
+            "node {} accepts no writes until the cluster has version {}; hint: retry, and if this lasts, run `client \
+             upgrade` for the next step",
             self.shared.node(),
             ClusterVersion::OLDEST
         );
@@ -144,7 +144,12 @@ impl LedgerService {
         }
         // This node may only be behind. If there is no leader or quorum, that is the more useful error.
         self.read_barrier().await?;
-        let _ = timeout(WRITE_GATE_TIMEOUT, self.shared.write_gate.wait()).await;
+        // A leader raises the version before it records its election, or not at all.
+        let term = self.raft.views().borrow().term;
+        let may_be_raised = self.raft.group().machine().last_recorded_election() < Some(term);
+        if may_be_raised || self.raft.cluster_version() >= ClusterVersion::OLDEST {
+            let _ = timeout(WRITE_GATE_TIMEOUT, self.shared.write_gate.wait()).await;
+        }
         self.check_write_gate()
     }
 

@@ -67,6 +67,7 @@ use std::time::Duration;
 
 use actix::Addr;
 use image_cloud_base::id::{MemberId, NodeId};
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::membership::{
     HandshakeNodeStatus, MemberAddresses, MemberList, MemberRole, MemberStatus, MembershipChangeRequest,
     MembershipChangeResponse, cluster_size_warning, format_quorum_loss,
@@ -348,7 +349,7 @@ impl MembershipService {
             return Ok(HandshakeNodeStatus { member: local_member, place: addresses.clone(), last_log });
         }
         let timeout = handshake_timeout(&self.ledger.raft);
-        let version = self.ledger.raft.cluster_version();
+        let version = self.ledger.raft.cluster_version().max(ClusterVersion::OLDEST);
         let handshake = self.links.identify(node, addresses.peer.clone(), version, timeout).await;
         handshake.map_err(|error| {
             let detail = describe_failed_handshake(error, local_member, node, addresses);

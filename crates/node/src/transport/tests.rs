@@ -244,7 +244,7 @@ async fn protocol_or_version_mismatch_is_reported() {
     for expected in [
         "(first bytes: \"HTTP\")",
         "this binary is older than the cluster, which requires an unknown release (protocol version 99)",
-        "install 0.7.0 or later on that node",
+        "the peer's binary is older than 0.7.0",
     ] {
         match call().await {
             Err(error) => assert!(error.is_misconfiguration() && error.to_string().contains(expected), "{error}"),

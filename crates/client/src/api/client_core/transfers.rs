@@ -493,7 +493,7 @@ impl Transfers {
         if self.lacks_reports
             && let Some(rate) = self.window.up.rate()
         {
-            // Without reports, an upload shows no progress until it ends, so allow twice the time that the backlog needs.
+            // An upload then shows no progress until it ends, so allow twice the time that the backlog needs.
             return STALL_TIMEOUT + seconds(2.0 * self.window.up.backlog as f64 / rate);
         }
         STALL_TIMEOUT

@@ -24,7 +24,10 @@ Examples:
 
 Install the new release one machine at a time: restart the node, then wait for `cloud-node ready`. Until you finish \
 the upgrade, the cluster keeps the old cluster version and any node can be rolled back to the old binary. New \
-features become available once you finish. Finishing requires the admin token.")]
+features become available once you finish. Finishing requires the admin token.
+
+A cluster whose version is older than 0.7.0 needs other steps, and only a backup can roll it back. This command then \
+shows those steps (see docs/upgrade.md).")]
 pub struct UpgradeArguments {
     #[command(subcommand)]
     pub step: Option<UpgradeSubcommand>,

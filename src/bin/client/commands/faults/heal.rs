@@ -1,10 +1,8 @@
 //! `client heal`: clears all simulated link faults and added load.
 
-use image_cloud_client::NetworkLinkFaults;
-
 use futures::future::join_all;
 use image_cloud_base::id::NodeId;
-use image_cloud_client::SimulatedFailureTarget;
+use image_cloud_client::{NetworkLinkFaults, SimulatedFailureTarget};
 
 use crate::commands::faults::network_faults::{LinkFaultEditor, format_node_ids};
 use crate::support::cluster_selection::ClusterConnectionArguments;
