@@ -23,6 +23,7 @@ export const RETRY_AFTER_DENIAL = 'You had no views left last time. If the sende
  * @property {string} name
  * @property {string} type The media type, as declared by the sender.
  * @property {boolean} counts
+ * @property {number} [size]
  * @property {[number, number]} [dimensions]
  * @property {Thumbnail[]} [thumbnails]
  * @typedef {ManifestEntry & { viewsLeft: number, isCounted: boolean, thumbnail?: Thumbnail }} Photo
