@@ -98,7 +98,10 @@ async fn run_of_any_size_can_be_handed_in() {
     let thresholds = " --threshold success_rate>=0.001".repeat(20);
     run_demo(&sandbox, &format!("--nodes 5 --down 1 --clients 4 --delay 100 --duration 2s{thresholds}")).await;
     let json = sandbox.report();
-    let mut report: RunReport = serde_json::from_value(json.clone()).unwrap();
+    // Serde cannot read numeric keys through a flattened field, so the two parts are read separately.
+    let conditions = json!({ "effective_conditions": json["effective_conditions"] });
+    let mut report: RunReport = serde_json::from_value(conditions).unwrap();
+    report.base = serde_json::from_value(json.clone()).unwrap();
     let date = format_utc(report.run.started_unix_ms);
 
     let browser = WebDriverBrowser::start().await;
