@@ -16,23 +16,23 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
-/// Kills the leader a quarter of the way through a direct transfer, then kills the relay node during a second, relayed
-/// transfer.
+/// Kills the leader early in a direct transfer, then kills the relay node early in a second, relayed transfer.
 #[tokio::test(flavor = "multi_thread")]
 async fn transfer_survives_leader_and_relay_crashes() {
     let _shared = testkit::HOST_LOCK.read().await;
     let mut fixture = SharingFixture::start_with_nodes(3, &["alice", "bob"], "").await;
     fixture.run_ok("share --no-keep @photo.png --to bob=3 --user alice").await;
-    let contents = offer_large_file(&fixture, 16).await;
-    // The file is large enough that the remainder does not fit in the network buffers.
-    let quarter = contents.len() as u64 / 4;
+    // The rest of the file must not fit into the buffers of the two sockets behind the relay, however late the kill
+    // comes. Linux grows a busy receive buffer to 32 MiB, and a send buffer to 4 MiB.
+    let contents = offer_large_file(&fixture, 64).await;
+    let bytes_before_kill = 1 << 20;
     let alice = serve(&fixture, "alice").await;
     let bob = open_session(&fixture, "bob").await;
     let fetch_and_kill = async |fixture: &SharingFixture, directory: &str, node: u16| {
         let offer = IncomingOffer::from_inbox_item(&bob.inbox_item(2).await.unwrap(), bob.identity.user()).unwrap();
         let kill_once = Once::new();
         let kill_early = |downloaded| {
-            if downloaded >= quarter {
+            if downloaded >= bytes_before_kill {
                 kill_once.call_once(|| fixture.cluster.signal(node, Signal::KILL));
             }
             ControlFlow::Continue(())
@@ -67,7 +67,7 @@ async fn transfer_survives_leader_and_relay_crashes() {
     let error = fetch_and_kill(&fixture, "relayed", relay_node).await.unwrap_err();
     assert!(matches!(error, P2pTransferError::NotReached { .. }), "{error}");
     let partial_file = fs::read_dir(fixture.path("relayed")).unwrap().next().unwrap().unwrap();
-    assert!(partial_file.metadata().unwrap().len() >= quarter, "{error}");
+    assert!(partial_file.metadata().unwrap().len() >= bytes_before_kill, "{error}");
     fixture.cluster.wait_for_exit(relay_node).await;
     wait_for("Alice is reachable again", async || {
         let (code, _, stderr) = fixture.run_client("fetch 2 --user bob -o @relayed/").await;
