@@ -91,6 +91,7 @@ pub use image_cloud_client::keystore::{KeyStore, PassphrasePrompt, ViewLeaseErro
 pub use image_cloud_client::p2p::{DownloadProgressFn, IncomingOffer, P2pHttpClients, P2pTransferError, fetch};
 pub use image_cloud_client::sharing::albums::AlbumEdit;
 pub use image_cloud_client::sharing::output_file::{OutputDestination, OutputWriteError, OverwritePolicy};
+pub use image_cloud_client::sharing::photos::{WithheldImage, WithheldReason};
 pub use image_cloud_client::sharing::{
     AlbumRemoval, ClusterStorage, ImageSource, LinkChange, LinkRecipient, OpenedImage, RegistrationOptions,
     SealedImageFile, SentOffer, ShareError, ShareEvent, ShareEventFn, ShareFailure, ShareLinkOptions, ShareOptions,

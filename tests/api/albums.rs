@@ -1,9 +1,6 @@
 //! An album's recipients can view every image in it, including images added later, until the owner revokes their
 //! access.
 
-mod histories;
-mod revocation_notes;
-
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -129,31 +126,6 @@ async fn overwritten_file_is_replaced_when_its_original_is_added_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn offering_an_expired_image_warns() {
-    let fixture = SharingFixture::start(&["alice", "bob"]).await;
-    fixture.run_ok("album Trip @photo.png --user alice").await;
-    fixture.run_ok("expire @locked_photo.png --in 0s --user alice").await;
-    for command in ["album Trip", "share @locked_photo.png"] {
-        let output = fixture.run_ok(&format!("{command} --to bob=1 --user alice")).await;
-        assert!(output.contains("its permissions have expired"), "{output}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn expired_image_stays_closed_in_a_new_version() {
-    let fixture = SharingFixture::start(&["alice", "bob"]).await;
-    let url = fixture.run_client("album Trip @photo.png --to bob=1 --link Grandma=3 --user alice").await.1;
-    let link = ShareLinkClient::new(&fixture, &url);
-    fixture.run_ok("expire @photo.png --in 0s --user alice").await;
-    write_image(&fixture, "photo.png", &test_png(2));
-    let output = fixture.run_ok("album Trip @photo.png --user alice").await;
-    assert!(output.contains("bob cannot open photo") && !output.contains("offered to bob"), "{output}");
-    assert_eq!(link_views(&link).await.iter().sum::<u64>(), 0);
-    let output = fixture.run_ok("album Trip --remove bob --to bob=1 --user alice").await;
-    assert!(output.contains("its permissions have expired"), "{output}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn album_without_recorded_link_copies_keeps_its_link() {
     let fixture = SharingFixture::start(&["alice"]).await;
     write_image(&fixture, "private.png", &test_png(1));
@@ -188,32 +160,27 @@ async fn revoked_image_stays_closed_through_renewals_and_new_versions() {
     let link = ShareLinkClient::new(&fixture, &url);
     let open_views = async || link_views(&link).await.into_iter().filter(|left| *left > 0).collect::<Vec<_>>();
     fixture.run_ok("revoke @private.png Grandma --user alice").await;
-    let output = fixture.run_ok("album Trip --link Grandma --expires 90d --to bob=1 --user alice").await;
-    assert!(output.contains("cannot open private.png, which you revoked"), "{output}");
-    assert!(output.contains("the share link for Grandma now expires"), "{output}");
+    let output = fixture.run_ok("album Trip --link Grandma --expires 90d --user alice").await;
+    assert!(output.contains("private.png from Grandma, because you revoked it"), "{output}");
+    assert!(output.contains("the share link for Grandma expires"), "{output}");
     assert_eq!(open_views().await, [3]);
 
+    fixture.run_ok("album Trip --to bob=1 --user alice").await;
     fixture.run_ok("revoke @locked_private.png bob --user alice").await;
     write_image(&fixture, "private.png", &test_png(2));
-    let output = fixture.run_ok("album Trip @private.png --link Grandma=5 --to bob=2 --user alice").await;
-    assert!(output.contains("removed the previous version") && output.contains("bob cannot open private"), "{output}");
+    let output = fixture.run_ok("album Trip @private.png @photo.png --link Grandma=5 --to bob=2 --user alice").await;
+    assert!(output.contains("removed the previous version") && output.contains("private.png from bob"), "{output}");
     assert_eq!(open_views().await, [5]);
 
     // Renewing a link that has ended creates a new one.
     fixture.run_ok("withdraw 1 --user alice").await;
     let (_, url, stderr) = fixture.run_client("album Trip --link Grandma --expires 5d --user alice").await;
-    assert!(stderr.contains("omits private.png"), "{stderr}");
+    assert!(stderr.contains("from Grandma, because you revoked it"), "{stderr}");
     fixture.run_ok("album Trip --repair --user alice").await;
     assert_eq!(link_views(&ShareLinkClient::new(&fixture, &url)).await, [5]);
     fixture.run_ok("expire @locked_photo.png --in 1ms --user alice").await;
     let stderr = fixture.run_client("album Trip --link Grandpa --user alice").await.2;
-    assert!(stderr.contains("link for Grandpa omits photo.png"), "{stderr}");
-
-    let hinted = output.split('`').find_map(|text| text.strip_prefix("client grant ")).unwrap();
-    fixture.run_ok(&format!("grant {}", hinted.replace("--views N", "--views 1"))).await;
-    assert!(!fixture.run_ok("album Trip --user alice").await.contains("bob cannot open private"));
-    assert!(output.contains("`client album Trip --repair --user alice`"), "{output}");
-    assert!(fixture.run_ok("album Trip --repair --user alice").await.contains("offered to bob"));
+    assert!(stderr.contains("photo.png from Grandpa, because you let it expire"), "{stderr}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -246,8 +213,11 @@ async fn damaged_records_are_reported_and_stay_on_disk() {
     }
     let output = fixture.run_ok("album Trip --user alice").await;
     assert!(output.contains("photo.png") && output.contains("cannot compare album Trip"), "{output}");
-    let output = fixture.run_expecting(6, "album Trip --remove bob --user alice").await;
-    assert!(output.contains("bob loses access to photo.png even if you also shared directly"), "{output}");
+    fixture.run_expecting(6, "album Trip --remove photo.png --user alice").await;
+    let albums: Value = serde_json::from_str(&fixture.run_client("album -o json --user alice").await.1).unwrap();
+    assert_eq!(albums[0]["pictures"], json!([]), "the removal comes before the error");
+    fixture.run_ok("revoke @photo.png bob --user alice").await;
+
     assert!(!has_views(&fixture, "locked_photo.png").await);
     assert_eq!(fs::read(direct_shares).unwrap(), b"{");
 }
@@ -260,109 +230,6 @@ async fn names_match_in_either_unicode_normalization() {
     fixture.run_ok("album K\u{f6}ln --remove caf\u{e9}.png --remove Ren\u{e9} --user alice").await;
     let albums: Value = serde_json::from_str(&fixture.run_client("album -o json --user alice").await.1).unwrap();
     assert_eq!((&albums[0]["pictures"], &albums[0]["links"], &albums[1]), (&json!([]), &json!({}), &Value::Null));
-}
-
-/// Runs the command that follows `condition` in a hint.
-async fn follow_hint(fixture: &SharingFixture, output: &str, condition: &str) -> String {
-    let (_, rest) = output.split_once(&format!("{condition}, run `client ")).expect(output);
-    fixture.run_ok(&testkit::files::with_forward_slashes(rest.split('`').next().unwrap())).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn hints_settle_a_kept_version_and_a_guess() {
-    let fixture = SharingFixture::start(&["alice", "bob"]).await;
-    write_image(&fixture, "trip/a.png", &test_png(1));
-    fs::hard_link(fixture.path("trip/a.png"), fixture.path("trip/b.png")).unwrap();
-    let url = fixture.run_client("album Trip @trip @trip/a.png --to bob=2 --link Grandma=3 --user alice").await.1;
-    let link = ShareLinkClient::new(&fixture, &url);
-    fixture.run_ok("revoke @trip/a.png bob --user alice").await;
-    fixture.run_ok("quota @trip/a.png Grandma --views 1 --user alice").await;
-
-    fs::remove_file(fixture.path("trip/b.png")).unwrap();
-    write_image(&fixture, "trip/b.png", &test_png(2));
-    let output = fixture.run_ok("album Trip @trip --user alice").await;
-    assert!(output.contains("a.png has the same contents") && !output.contains("offered to bob"), "{output}");
-    assert!(output.contains("forgets its revocations"), "{output}");
-    assert_eq!(link_views(&link).await, [1, 1]);
-    follow_hint(&fixture, &output, "if you edited it").await;
-    assert_eq!(link_views(&link).await, [1]);
-
-    write_image(&fixture, "card/b.png", &test_png(2));
-    let output = fixture.run_ok("album Trip @card --user alice").await;
-    assert!(output.contains("b.png: it is a duplicate of the album's image b.png"), "{output}");
-    fs::remove_dir_all(fixture.path("card")).unwrap();
-    write_image(&fixture, "later/b.png", &test_png(3));
-    let output = fixture.run_ok("album Trip @later --user alice").await;
-    assert_eq!(link_views(&link).await, [1, 1]);
-    let listing = fixture.run_ok("album Trip --user alice").await;
-    assert!(output.contains("forgets its revocations"), "{output}");
-    assert!(listing.contains("bob cannot open") && !listing.contains("b.png and b.png"), "{listing}");
-    follow_hint(&fixture, &output, "if it is not").await;
-    assert_eq!(link_views(&link).await.iter().sum::<u64>(), 1 + 3);
-    assert!(has_views(&fixture, "later/locked_b.png").await);
-    fixture.run_expecting(5, "view @trip/locked_b.png --user bob -o @denied.png").await;
-    follow_hint(&fixture, &output, "if it is").await;
-    assert_eq!(link_views(&link).await, [3]);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn photo_that_is_removed_and_added_again_replaces_no_other() {
-    let fixture = SharingFixture::start(&["alice", "bob"]).await;
-    for name in ["trip/a.png", "card/a.png"] {
-        write_image(&fixture, name, &test_png(1));
-    }
-    fixture.run_ok("album Trip @trip @card --to bob=2 --user alice").await;
-    write_image(&fixture, "trip/a.png", &test_png(2));
-    let output = fixture.run_ok("album Trip @trip --user alice").await;
-    assert!(output.contains("if you edited it") && !output.contains("forgets"), "{output}");
-    fs::remove_dir_all(fixture.path("card")).unwrap();
-    fixture.run_ok("album Trip --remove @trip/a.png @trip/a.png --user alice").await;
-    assert!(has_views(&fixture, "trip/locked_a.png").await && has_views(&fixture, "trip/locked_a-2.png").await);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn revocation_outlasts_a_reused_folder_and_a_grant_of_another_edit() {
-    let fixture = SharingFixture::start(&["alice", "bob"]).await;
-    for (name, seed) in [("trip/a.png", 1), ("one/b.png", 2), ("two/b.png", 2)] {
-        write_image(&fixture, name, &test_png(seed));
-    }
-    fixture.run_ok("album Trip @trip @one @two --to bob=2 --user alice").await;
-    fixture.run_ok("revoke @trip @one bob --user alice").await;
-    fs::rename(fixture.path("trip"), fixture.path("moved")).unwrap();
-    for (seed, name) in (3..).zip(["moved/a.png", "trip/a.png", "one/b.png", "two/b.png"]) {
-        write_image(&fixture, name, &test_png(seed));
-    }
-    // This puts another encrypted file at the catalog's path.
-    fixture.run_ok("share @trip --to bob=1 --user alice").await;
-    let output = fixture.run_ok("album Trip @one --user alice").await;
-    assert!(output.contains("b.png, another edit of it"), "{output}");
-    fixture.run_ok("grant @one/locked_b-2.png bob --views 1 --user alice").await;
-    fixture.run_ok("album Trip @moved @two --user alice").await;
-    for edit in ["moved/locked_a-2.png", "two/locked_b.png"] {
-        fixture.run_expecting(5, &format!("view @{edit} --user bob -o @denied.png --force")).await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn duplicate_in_a_subfolder_stays_revoked_after_a_move() {
-    let fixture = SharingFixture::start(&["alice", "bob"]).await;
-    for name in ["a", "day/b", "day/c"] {
-        write_image(&fixture, &format!("trip/{name}.png"), &test_png(1));
-    }
-    fixture.run_ok("album Trip @trip --recursive --to bob=2 --user alice").await;
-    let output = fixture.run_ok("album Trip --remove c.png --user alice").await;
-    assert!(output.contains("c.png also removes") && output.contains("b.png, because"), "{output}");
-    fs::remove_file(fixture.path("trip/day/c.png")).unwrap();
-    fixture.run_ok("album Trip @trip --recursive --user alice").await;
-    fixture.run_ok("revoke @trip/a.png bob --user alice").await;
-
-    // The first edit leaves the image with one name, which is not beside its encrypted file.
-    write_image(&fixture, "trip/a.png", &test_png(2));
-    fixture.run_ok("album Trip @trip --user alice").await;
-    fs::rename(fixture.path("trip"), fixture.path("moved")).unwrap();
-    write_image(&fixture, "moved/day/b.png", &test_png(3));
-    let output = fixture.run_ok("album Trip @moved --recursive --user alice").await;
-    assert!(output.contains("b.png may be an edit of") && !output.contains("offered to bob"), "{output}");
 }
 
 mod slow {
@@ -400,7 +267,7 @@ mod slow {
         write_image(&fixture, "damaged.png", &test_png(3)[..40]);
         let output = fixture.run_expecting(1, "album Trip @damaged.png @photo.png --user alice").await;
         assert!(output.contains("; 1 failed ("), "{output}");
-        let output = fixture.run_ok("album Trip @trip/one/IMG_1.png --user alice").await;
+        let output = fixture.run_ok("album Trip @trip/one/IMG_1.png --restore --user alice").await;
         assert!(output.contains("still incomplete: damaged.png"), "{output}");
         assert_eq!(link_views(&link).await, [5, 5, 5]);
         let output = fixture.run_expecting(1, "album Trip --repair --user alice").await;
@@ -437,7 +304,7 @@ mod slow {
 
         fixture.run_ok("revoke @trip bob --user alice").await;
         let stderr = fixture.run_client("album Trip --user alice").await.2;
-        assert!(stderr.contains(".png and 2 other images, which you revoked"), "{stderr}");
+        assert!(stderr.contains(".png and 2 more from bob, because you revoked them"), "{stderr}");
     }
 
     #[tokio::test(flavor = "multi_thread")]

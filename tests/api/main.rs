@@ -22,9 +22,8 @@ mod observability;
 mod openapi;
 mod output;
 mod permission_scope;
+mod photos;
 mod privacy;
-mod remaining_access;
-mod restored_access;
 #[cfg(unix)]
 mod run_scripts;
 mod settings;

@@ -63,7 +63,7 @@ async fn link_quota_is_managed_by_recipient_name() {
     assert_eq!(remaining_views(&link.status().await.unwrap()), [0]);
 
     // With a second link for the same recipient, the name is ambiguous.
-    fixture.run_ok("share @photo.png --link Grandma=1 --user alice").await;
+    fixture.run_ok("share @photo.png --link Grandma=1 --restore --user alice").await;
     let stderr = fixture.run_expecting(2, "grant @photo.png Grandma --views 1 --user alice").await;
     assert!(stderr.contains("use the link number (1 or 3) instead of the name"), "{stderr}");
     fixture.run_ok("grant @photo.png 3 --views 1 --user alice").await;
@@ -76,16 +76,13 @@ async fn image_removed_from_album_stays_removed_from_link() {
     let fixture = SharingFixture::start(&["alice"]).await;
     fs::write(fixture.path("a-secret.png"), test_png(1)).unwrap();
     fs::write(fixture.path("b-secret.png"), test_png(2)).unwrap();
-    fs::write(fixture.path("photo-secret.png"), &fixture.original).unwrap();
+
     // Alice seals one image on another machine, so this machine has no record of its original.
     fixture.run_ok("keys export --user alice -o @alice.toml").await;
     for command in ["keys import @alice.toml", "encrypt @b-secret.png --owner alice -o @locked_b-secret.png"] {
         fixture.cluster.run_client_ok(&format!("{}-laptop", fixture.expand_args(command))).await;
     }
-    // An album accepts a duplicate only as an encrypted file.
-    fixture.run_ok("album Trip @photo.png --user alice").await;
-    fixture.run_ok("encrypt @photo-secret.png --owner alice -o @locked_photo-secret.png").await;
-    let create = "album Trip @locked_photo-secret.png @a-secret.png @locked_b-secret.png --link Grandma=3 --user alice";
+    let create = "album Trip @photo.png @a-secret.png @locked_b-secret.png --link Grandma=3 --user alice";
     let link = ShareLinkClient::new(&fixture, &fixture.run_client(create).await.1);
     let assert_only_photo = async |views| {
         let (status, list) = (link.status().await.unwrap(), link.list().await.to_string());
@@ -98,14 +95,14 @@ async fn image_removed_from_album_stays_removed_from_link() {
     };
 
     fixture.run_ok("keys rotate --user alice").await;
-    let remove = "--remove a-secret.png --remove locked_b-secret.png --remove photo-secret.png";
+    let remove = "--remove a-secret.png --remove locked_b-secret.png";
     fixture.run_ok(&format!("album Trip {remove} --user alice")).await;
     assert_only_photo(3).await;
     fixture.run_ok("album Trip --link Grandma=5 --user alice").await;
     fixture.run_expecting(3, "grant @a-secret.png Grandma --views 1 --user alice").await;
     assert_only_photo(5).await;
 
-    fixture.run_ok("album Trip @a-secret.png --user alice").await;
+    fixture.run_ok("album Trip @a-secret.png --restore --user alice").await;
     assert_eq!(remaining_views(&link.status().await.unwrap()).iter().sum::<u64>(), 10, "an image can be added again");
 }
 
@@ -164,7 +161,7 @@ async fn expired_image_is_neither_offered_nor_linked_until_it_is_extended() {
     })
     .await;
 
-    fixture.run_ok("share @photo.png --to bob=3 --user alice").await;
+    fixture.run_ok("share @photo.png --to bob=3 --restore --user alice").await;
     fixture.run_ok("expire @locked_photo.png --in 1ms --user alice").await;
     let inbox = async |user: &str| fixture.run_client(&format!("inbox --user {user} -o json")).await.1;
     testkit::wait_for("the offer has ended", async || (inbox("bob").await.trim() == "[]").then_some(())).await;

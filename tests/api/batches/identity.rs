@@ -13,10 +13,9 @@ use testkit::SharingFixture;
 
 use super::{block_image, bobs_keys, json_lines, run_unfinished, start_with_photos};
 
-/// These options say how to reach the cluster and the keys, or are another way to write the command. The cluster's ID is
-/// part of each record's path.
-const NEUTRAL_OPTIONS: &str =
-    "--input --json --help --keys --passphrase-file --cluster --nodes --config --ca --admin-token-file --timeout";
+/// These options say how to reach the cluster and the keys, are another way to write the command, or only add what
+/// an earlier run withheld. The cluster's ID is part of each record's path.
+const NEUTRAL_OPTIONS: &str = "--input --restore --json --help --keys --passphrase-file --cluster --nodes --config --ca --admin-token-file --timeout";
 
 /// A command, and edits to it. An edit replaces its first text with its second.
 struct Variants {

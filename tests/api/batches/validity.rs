@@ -48,8 +48,8 @@ struct Case {
 
 async fn check_changed_files_and_permissions(fixture: &SharingFixture) {
     fs::create_dir(fixture.path("trip")).unwrap();
-    for case in cases() {
-        fs::write(fixture.path(&format!("trip/{}.png", case.name)), &fixture.original).unwrap();
+    for (seed, case) in (100..).zip(cases()) {
+        fs::write(fixture.path(&format!("trip/{}.png", case.name)), test_png(seed)).unwrap();
     }
     let sealed = run_unfinished(fixture, ENCRYPT).await;
     testkit::files::copy_dir(&fixture.path("sealed"), &fixture.path("got"));
@@ -59,18 +59,18 @@ async fn check_changed_files_and_permissions(fixture: &SharingFixture) {
 
     fixture.run_ok(&format!("revoke {} bob --user alice", sealed_files(Permission::Revoked))).await;
     fixture.run_ok(&format!("expire {} --in 0s --user alice", sealed_files(Permission::Expired))).await;
-    for case in cases() {
+    for (seed, case) in (200..).zip(cases()) {
         for run in [&sealed, &viewed, &viewed_offline] {
             case.change_result(case.path(run, "output"));
         }
         if case.files == Files::InputReplaced {
-            fs::write(case.path(&sealed, "input"), test_png(1)).unwrap();
+            fs::write(case.path(&sealed, "input"), test_png(seed)).unwrap();
         }
     }
 
     let sealed_again = repeat(fixture, ENCRYPT, &sealed, Case::expected_of_encrypt).await;
     for case in cases() {
-        if case.files == Files::InputReplaced {
+        if case.received_files() == Files::InputReplaced {
             fs::copy(case.path(&sealed_again, "output"), case.path(&viewed, "input")).unwrap();
         }
     }
@@ -146,14 +146,22 @@ fn cases() -> Vec<Case> {
 impl Case {
     /// A new image would undo the owner's revocation or expiry.
     fn expected_of_encrypt(&self) -> Outcome {
-        match self.files {
-            Files::Intact => Outcome::Reused,
-            Files::InputReplaced | Files::ResultDeleted | Files::ResultEdited => Outcome::Redone,
+        match (self.files, self.permission) {
+            (Files::Intact, _) => Outcome::Reused,
+            (_, Permission::Valid) => Outcome::Redone,
+            // A new image would undo what the owner took away.
+            (_, Permission::Revoked | Permission::Expired) => Outcome::Failed,
         }
     }
 
+    /// Returns what has happened to the recipient's files. An edit that was withheld replaces nothing.
+    fn received_files(&self) -> Files {
+        let is_withheld = self.files == Files::InputReplaced && self.permission != Permission::Valid;
+        if is_withheld { Files::Intact } else { self.files }
+    }
+
     fn expected_of_view(&self) -> Outcome {
-        match (self.files, self.permission) {
+        match (self.received_files(), self.permission) {
             (Files::Intact, _) => Outcome::Reused,
             (Files::InputReplaced, _) => Outcome::Redone,
             (Files::ResultDeleted | Files::ResultEdited, Permission::Revoked) => Outcome::Failed,
@@ -164,14 +172,14 @@ impl Case {
 
     /// A lease outlasts its permission. The new input has no lease.
     fn expected_of_offline_view(&self) -> Outcome {
-        match self.files {
+        match self.received_files() {
             Files::Intact | Files::ResultDeleted | Files::ResultEdited => Outcome::Reused,
             Files::InputReplaced => Outcome::Failed,
         }
     }
 
     fn expected_of_lease(&self) -> Outcome {
-        match (self.files, self.permission) {
+        match (self.received_files(), self.permission) {
             (Files::Intact, _) => Outcome::Reused,
             (Files::InputReplaced, _) | (Files::ResultDeleted, Permission::Valid) => Outcome::Redone,
             (Files::ResultDeleted | Files::ResultEdited, _) => Outcome::Failed,
@@ -229,7 +237,8 @@ fn outcome(name: &str, first: &UnfinishedRun, second: &UnfinishedRun) -> Outcome
 fn assert_originals_are_saved(fixture: &SharingFixture, run: &UnfinishedRun) {
     for (name, result) in &run.results {
         let saved = fs::read(result["output"].as_str().unwrap()).unwrap();
-        assert!(saved == fixture.read(&format!("trip/{name}.png")), "{result}");
+        let is_withheld_edit = name.starts_with("InputReplaced") && !name.ends_with("Valid");
+        assert_eq!(saved == fixture.read(&format!("trip/{name}.png")), !is_withheld_edit, "{result}");
     }
 }
 

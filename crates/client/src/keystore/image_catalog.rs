@@ -38,6 +38,17 @@ pub struct CatalogEntry {
     pub link: Option<(UserId, String)>,
 }
 
+impl CatalogEntry {
+    /// Stands in for the entry of an image that was encrypted elsewhere, or whose entry is lost.
+    pub(crate) fn unknown(image: ImageId) -> CatalogEntry {
+        CatalogEntry { image, name: image.to_string(), file: None, header: String::new(), original: None, link: None }
+    }
+
+    pub(crate) fn contents(&self) -> OriginalImageHash {
+        self.original.clone().unwrap_or_else(|| OriginalImageHash::unknown(self.image))
+    }
+}
+
 /// A catalog entry on disk. JSON holds only UTF-8, so other bytes in `entry.file` become U+FFFD.
 #[derive(Serialize, Deserialize)]
 struct StoredEntry {
@@ -79,6 +90,11 @@ impl OriginalImageHash {
     pub fn from_bytes(original: &[u8]) -> OriginalImageHash {
         OriginalImageHash(blake3::hash(original).to_string())
     }
+
+    /// Stands in for the hash of an image's original, if that is unknown.
+    pub(crate) fn unknown(image: ImageId) -> OriginalImageHash {
+        OriginalImageHash(format!("image {image}"))
+    }
 }
 
 impl UserIdentity {
@@ -111,7 +127,7 @@ impl UserIdentity {
         None
     }
 
-    pub(crate) fn save_retired_entry(&self, entry: &CatalogEntry) -> Result<(), SecretsError> {
+    fn save_retired_entry(&self, entry: &CatalogEntry) -> Result<(), SecretsError> {
         let json = encode_entry(entry.clone());
         self.directory.child(RETIRED_DIRECTORY)?.write(&entry.image.to_string(), &json)
     }
@@ -124,8 +140,11 @@ impl UserIdentity {
     /// Returns the entries that can be read, along with the first error.
     #[doc(hidden)]
     pub fn readable_catalog_entries(&self) -> Records<CatalogEntry> {
-        let any_id = "";
-        match read_entries_with_prefix(any_id, &self.directory) {
+        self.readable_catalog_entries_where(|_| true)
+    }
+
+    pub(crate) fn readable_catalog_entries_where(&self, is_wanted: impl Fn(ImageId) -> bool) -> Records<CatalogEntry> {
+        match read_entries(is_wanted, &self.directory) {
             Ok(records) => records,
             Err(error) => Records { readable: Vec::new(), error: Some(error) },
         }
@@ -143,7 +162,8 @@ impl KeyStore {
         let mut entries = Vec::new();
         for cluster_directory in subdirectories(self.directory())? {
             for user_directory in subdirectories(&cluster_directory)? {
-                let user_entries = read_entries_with_prefix(prefix, &user_directory)?.all()?;
+                let user_entries =
+                    read_entries(|image| image.to_string().starts_with(prefix), &user_directory)?.all()?;
                 entries.extend(user_entries);
             }
         }
@@ -157,8 +177,8 @@ fn subdirectories(directory: &SecretDirectory) -> Result<Vec<SecretDirectory>, S
     directories.map(|path| SecretDirectory::open(&path)).collect()
 }
 
-fn read_entries_with_prefix(
-    prefix: &str,
+fn read_entries(
+    is_wanted: impl Fn(ImageId) -> bool,
     user_directory: &SecretDirectory,
 ) -> Result<Records<CatalogEntry>, SecretsError> {
     if !user_directory.has(CATALOG_DIRECTORY) {
@@ -167,7 +187,7 @@ fn read_entries_with_prefix(
     let directory = user_directory.child(CATALOG_DIRECTORY)?;
     let mut names = directory.names()?;
     // Skip temporary files and those of other programs.
-    names.retain(|name| name.starts_with(prefix) && name.parse::<ImageId>().is_ok());
+    names.retain(|name| name.parse().is_ok_and(&is_wanted));
     Ok(names.iter().map(|name| read_entry(&directory.path(name))).collect())
 }
 

@@ -1,6 +1,6 @@
 //! The local key store. Each user has a directory `CLUSTER/NAME/` that holds the keys (`identity.toml`), the journal of
-//! pending requests, interrupted batches, leases, the catalog of sealed (encrypted) images, permission notes, albums
-//! and previews. For a remote cluster, `CLUSTER.json` holds the connection details.
+//! pending requests, interrupted batches, leases, the catalog of sealed (encrypted) images, permission notes, the log
+//! of photos, albums and previews. For a remote cluster, `CLUSTER.json` holds the connection details.
 //!
 //! New keys are written under a temporary name (`registering.toml`, `rotating.toml`) before they are sent to the
 //! cluster, and renamed once the cluster has accepted them. A crash therefore never leaves a user without keys. If two
@@ -28,7 +28,7 @@ pub(crate) use joined_clusters::require_single_cluster;
 pub(crate) use leases::OfflineViewLease;
 pub use leases::{ViewLeaseError, ViewLeaseStore};
 pub use records::Records;
-pub(crate) use records::{is_hex_name, read_record};
+pub(crate) use records::{damaged, is_hex_name, read_record};
 pub(crate) use request_journal::RequestJournalEntry;
 
 use image_cloud_base::config::secrets::{

@@ -60,7 +60,7 @@ pub(crate) fn read_record<T>(
     Ok(Some(record))
 }
 
-pub(super) fn damaged(path: &Path, kind: &str) -> SecretsError {
+pub(crate) fn damaged(path: &Path, kind: &str) -> SecretsError {
     let message = format!(
         "this {kind} is damaged; hint: restore the file from a backup, or move it out of the key directory to continue \
          without it"

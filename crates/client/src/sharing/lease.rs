@@ -94,17 +94,25 @@ impl UserSession {
         file: &SealedImageFile,
         views: u64,
     ) -> Result<(u64, ImageRightsActionResponse), SharingError> {
+        let returned = self.send_return(file, views).await?;
+        self.finish_return(file, &returned)?;
+        Ok((returned.views, returned.response))
+    }
+
+    fn finish_return(&self, file: &SealedImageFile, returned: &RecordedReturn) -> Result<(), SharingError> {
+        let is_accepted = true;
+        Ok(ViewLeaseStore::open(&self.identity)?.finish_return(file.image, returned.id, is_accepted)?)
+    }
+
+    /// Returns views. Until [`finish_return`](Self::finish_return), the return is pending, and a retry resumes it.
+    async fn send_return(&self, file: &SealedImageFile, views: u64) -> Result<RecordedReturn, SharingError> {
         let store = ViewLeaseStore::open(&self.identity)?;
         // Remove the views locally before the cluster credits them, to prevent double spending.
         let (lease, id, returned_views) =
             store.begin_return(file.image, views, UnixMillis(unix_millis()), new_request_id())?;
         let action = ImageRightsAction::Return { lease: lease.id, views: returned_views };
         match self.cluster.apply_rights_action(self.signer(), id, &file.request(action)).await {
-            Ok(response) => {
-                let is_accepted = true;
-                store.finish_return(file.image, id, is_accepted)?;
-                Ok((returned_views, response))
-            }
+            Ok(response) => Ok(RecordedReturn { id, views: returned_views, response }),
             Err(error) => {
                 // A conflict proves that the cluster has not credited the views, so put them back into the local lease.
                 // After any other error, an earlier attempt may have succeeded, so the return stays pending.
@@ -115,6 +123,58 @@ impl UserSession {
                 Err(error.into())
             }
         }
+    }
+}
+
+/// Returns leased views of several images, and resumes after an interruption.
+pub struct ReturnBatch<'a> {
+    session: &'a UserSession,
+    inputs: &'a BatchInputs,
+    views: u64,
+    progress: BatchRecord<RecordedReturn>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct RecordedReturn {
+    id: RequestId,
+    views: u64,
+    response: ImageRightsActionResponse,
+}
+
+impl<'a> ReturnBatch<'a> {
+    pub fn open(
+        session: &'a UserSession,
+        inputs: &'a BatchInputs,
+        views: u64,
+    ) -> Result<ReturnBatch<'a>, SharingError> {
+        let no_output_files = None;
+        let progress =
+            BatchRecord::open(&session.identity.directory, &format!("lease return {views}"), inputs, no_output_files)?;
+        Ok(ReturnBatch { session, inputs, views, progress })
+    }
+
+    pub fn is_resumed(&self) -> bool {
+        self.progress.is_resumed()
+    }
+
+    /// Returns views of one image, unless an earlier run did. The result is their number and the cluster's response.
+    pub async fn return_views(&self, image: &PlannedImage) -> Result<(u64, ImageRightsActionResponse), BatchError> {
+        let result = self.return_or_reuse(image).await;
+        self.progress.count_if_finished(result).map(|returned| (returned.views, returned.response))
+    }
+
+    async fn return_or_reuse(&self, image: &PlannedImage) -> Result<RecordedReturn, BatchError> {
+        let file = self.inputs.header(image)?;
+        let key = file.image.to_string();
+        let returned = if let Some(earlier) = self.progress.earlier_result(&key) {
+            earlier.clone()
+        } else {
+            let returned = self.session.send_return(&file, self.views).await?;
+            self.progress.append_durably(&key, &returned)?;
+            returned
+        };
+        self.session.finish_return(&file, &returned)?;
+        Ok(returned)
     }
 }
 

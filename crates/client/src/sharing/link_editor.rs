@@ -34,6 +34,7 @@ use tokio::time::sleep;
 use zeroize::Zeroizing;
 
 use super::link_manifest::{ManifestImageEntry, ShareLinkManifest, ThumbnailSeed};
+use super::share::is_rejection;
 use super::{
     CreatedShareLink, DecryptedShareLink, PreviewMetadata, ShareLinkImageCopy, ShareLinkOptions, ShareOptions,
     SharingError, UserSession,
@@ -232,7 +233,7 @@ impl ShareLinkEditor<'_> {
         self.secret.id()
     }
 
-    pub(super) fn is_new(&self) -> bool {
+    fn is_new(&self) -> bool {
         self.published.is_none()
     }
 
@@ -269,6 +270,12 @@ impl ShareLinkEditor<'_> {
 
     /// Sets the remaining views of every image that is not revoked. `None` means unlimited.
     pub fn set_views(&mut self, views: Option<u64>) {
+        self.set_view_limit(views);
+        self.resets_views = true;
+    }
+
+    /// Sets the views of the images that are added, and whether the page counts views. Changes no balance.
+    pub(super) fn set_view_limit(&mut self, views: Option<u64>) {
         let is_limited = views.is_some();
         for entry in &mut self.manifest.images {
             if !entry.is_erased() {
@@ -276,7 +283,6 @@ impl ShareLinkEditor<'_> {
             }
         }
         self.views = views;
-        self.resets_views = true;
     }
 
     pub fn remove(&mut self, image: ImageId) {
@@ -364,23 +370,21 @@ impl ShareLinkEditor<'_> {
         {
             return Ok(self.unchanged_result(published));
         }
-        if !self.is_new() {
-            // The recipient of an existing link can open the added images as soon as they are published. Save their
-            // records as retired first, so that the images can be revoked even if this call is interrupted.
-            for catalog_record in &catalog_records {
-                identity.save_retired_entry(catalog_record)?;
-            }
+        // The added images open as soon as they are published, so record them first. They can then be revoked even if
+        // this call is interrupted.
+        for catalog_record in &catalog_records {
+            identity.save_catalog_entry(catalog_record)?;
         }
         for image in &removed {
             identity.retire_catalog_entry(*image)?;
         }
-
-        let response = self.publish(ledger_images, removed).await?;
-        // Catalog records let commands look up images by their original file names.
-        for catalog_record in &catalog_records {
-            identity.save_catalog_entry(catalog_record)?;
+        let result = self.publish(ledger_images, removed).await;
+        if result.as_ref().is_err_and(is_rejection) {
+            for catalog_record in &catalog_records {
+                identity.retire_catalog_entry(catalog_record.image)?;
+            }
         }
-        Ok(self.commit_result(response))
+        Ok(self.commit_result(result?))
     }
 
     /// Brings the manifest into the form to publish. Returns what the ledger and the catalog need of the added images.

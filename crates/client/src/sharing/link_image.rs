@@ -14,6 +14,8 @@ use image_cloud_image::{
 
 use super::heif_converter::{self, ConversionError};
 use super::photo_decoder::{DecodedPhoto, HeifConverter, decode_photo};
+use super::photos::CaptureTime;
+use super::photos::inputs::capture_time;
 use crate::keystore::OriginalImageHash;
 
 /// The version of an image that a share link serves.
@@ -23,6 +25,7 @@ pub struct ShareLinkImageCopy {
     pub(super) bytes: Bytes,
     /// The hash of the sender's file, before any conversion.
     pub(super) original_hash: OriginalImageHash,
+    pub(super) taken: Option<CaptureTime>,
     /// Whether the image was converted to a screen-sized JPEG without metadata.
     pub is_smaller: bool,
     dimensions: Option<(u32, u32)>,
@@ -66,6 +69,7 @@ impl ShareLinkImageCopy {
         let mut copy = ShareLinkImageCopy {
             name: sanitize_name(name),
             original_hash: OriginalImageHash::from_bytes(&original),
+            taken: capture_time(&original),
             bytes: original,
             is_smaller: false,
             dimensions: decoded.image().map(DownscaledImage::original_dimensions),

@@ -61,9 +61,9 @@ pub mod output_file;
 mod owned_images;
 mod permissions;
 mod photo_decoder;
+pub mod photos;
 mod preview;
 mod registration;
-pub mod remaining_access;
 mod seal;
 pub mod seal_batch;
 mod sealed_file;
@@ -74,10 +74,11 @@ pub mod view_batch;
 mod view_output;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 pub use error::SharingError;
 pub use inbox::{DecryptedInboxItem, UploadedBlob};
-pub use lease::{LeaseBatch, ViewLeaseReceipt};
+pub use lease::{LeaseBatch, ReturnBatch, ViewLeaseReceipt};
 pub use link_editor::{CommittedShareLink, ShareLinkEditor, ShareLinkLimits};
 pub use link_image::{LinkImageWarning, ShareLinkImageCopy};
 pub use preview::PreviewMetadata;
@@ -98,6 +99,7 @@ use image_cloud_base::id::{ClusterId, UserId};
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::rights::ImageRightsAction;
 use image_cloud_base::protocol::sharing_api::ClusterIdentityResponse;
+use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::protocol::user::{User, UserPublicKeys, resolve_recipient};
 
 use crate::api::{ClientError, Cluster, UserRequestSigner, new_request_id};
@@ -304,6 +306,11 @@ impl UserSession {
             None => Ok(false),
         }
     }
+}
+
+/// Returns the time that is `delay` after `start`.
+pub fn time_after(start: UnixMillis, delay: Duration) -> UnixMillis {
+    UnixMillis(start.0.saturating_add(u64::try_from(delay.as_millis()).unwrap_or(u64::MAX)))
 }
 
 /// Loads the keys of `user` (case-insensitive) for `cluster`. If `user` is `None`, loads the only local user's keys.

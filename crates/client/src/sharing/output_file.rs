@@ -189,7 +189,7 @@ impl OutputDestination {
 
     /// Opens the destination and publishes `bytes` in one call, without an fsync. Returns the final destination.
     pub fn write(&self, bytes: &[u8]) -> Result<OutputDestination, OutputWriteError> {
-        self.open()?.publish_with_durability(bytes, self, Durability::Buffered)
+        self.open()?.publish_buffered(bytes, self)
     }
 
     /// Deletes a newly created file. A file that replaced another is left in place, since the old contents cannot be
@@ -263,6 +263,15 @@ impl PendingOutputWriter {
     /// Writes the remaining bytes and moves the file to its final name. Both steps are fsynced.
     pub fn publish(self, bytes: &[u8], destination: &OutputDestination) -> Result<OutputDestination, OutputWriteError> {
         self.publish_with_durability(bytes, destination, Durability::Synced)
+    }
+
+    /// Like [`publish`](Self::publish), but without waiting for the disk.
+    pub(crate) fn publish_buffered(
+        self,
+        bytes: &[u8],
+        destination: &OutputDestination,
+    ) -> Result<OutputDestination, OutputWriteError> {
+        self.publish_with_durability(bytes, destination, Durability::Buffered)
     }
 
     fn publish_with_durability(

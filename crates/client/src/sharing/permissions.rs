@@ -5,7 +5,7 @@
 //! so that a failure to write it cannot prevent a revocation.
 
 use image_cloud_base::config::secrets::SecretsError;
-use image_cloud_base::id::{ImageId, RequestId};
+use image_cloud_base::id::{ImageId, RequestId, UserId};
 use image_cloud_base::protocol::inbox::InboxResponse;
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::rights::{ImageRightsAction, ViewBalance};
@@ -94,10 +94,14 @@ impl UserSession {
             _ => return,
         };
 
-        if !needs_new_note(&previous_note, balance) {
-            return;
+        if needs_new_note(&previous_note, balance) {
+            self.note_balance(image, user, balance);
         }
-        if let Err(error) = self.identity.note_permission(image, user, balance) {
+    }
+
+    pub(super) fn note_balance(&self, image: ImageId, user: UserId, balance: ViewBalance) {
+        let is_noted = self.identity.permission_note(image, user).is_ok_and(|note| note == Some(balance));
+        if !is_noted && let Err(error) = self.identity.note_permission(image, user, balance) {
             warn_not_noted(error);
         }
     }

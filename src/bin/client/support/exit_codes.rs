@@ -235,8 +235,8 @@ pub fn insert_before_hints(message: &str, detail: &str) -> String {
 }
 
 /// The commands in hints that fail without `--user` on a machine with several users.
-const USER_COMMANDS: &str =
-    "album approve expire fetch grant images inbox lease links refuse request revoke rights serve share view withdraw";
+const USER_COMMANDS: &str = "album approve expire fetch grant images inbox lease links quota refuse request \
+    revoke rights serve share view withdraw";
 
 /// Adds `--user` to each quoted `client` command in `message` that needs it.
 pub fn with_user_flag(message: &str, user: Option<&str>) -> String {

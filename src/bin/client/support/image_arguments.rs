@@ -109,6 +109,11 @@ pub struct ImagesAndUserArgument {
 }
 
 impl ImagesAndUserArgument {
+    /// `others_and_user` must not be empty.
+    pub fn new(image: PathBuf, others_and_user: Vec<PathBuf>, directories: RecursiveArgument) -> ImagesAndUserArgument {
+        ImagesAndUserArgument { image, others_and_user, directories }
+    }
+
     pub fn paths(&self) -> ImagePaths {
         let (_, other_images) = self.user_and_other_images();
         let mut images = vec![self.image.clone()];

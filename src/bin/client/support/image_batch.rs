@@ -109,6 +109,7 @@ impl ImageBatch {
         transfer_client: Option<&Cluster>,
         work: impl AsyncFn(&PlannedImage, Turn) -> Result<Report, CommandError>,
     ) -> Result<(), CommandError> {
+        let work = async |image: &PlannedImage, turn| work(image, turn).await.map(Some);
         self.run(transfer_client, work, |_, report| reporter.print(&report)).await;
         self.runner.finish()
     }
@@ -175,7 +176,7 @@ impl ImageBatch {
         show: impl FnMut(&PlannedImage, R) -> Result<(), CommandError>,
     ) {
         let transfer_client = None;
-        self.run(transfer_client, async |image, _turn| work(image).await, show).await;
+        self.run(transfer_client, async |image, _turn| work(image).await.map(Some), show).await;
     }
 
     /// Prints a line of JSON. Unless the user named a single image, an object gets a `file` field.
@@ -194,10 +195,12 @@ impl ImageBatch {
         if self.inputs.is_single() { message.to_owned() } else { format!("{}: {message}", image.label()) }
     }
 
-    async fn run<R>(
+    /// Passes each result of `work` to `show`, and leaves an image without one out of the summary. The caller must call
+    /// [`Batch::finish`] afterwards.
+    pub async fn run<R>(
         &self,
         transfer_client: Option<&Cluster>,
-        work: impl AsyncFn(&PlannedImage, Turn) -> Result<R, CommandError>,
+        work: impl AsyncFn(&PlannedImage, Turn) -> Result<Option<R>, CommandError>,
         show: impl FnMut(&PlannedImage, R) -> Result<(), CommandError>,
     ) {
         let formation = FormationWait::default();
@@ -221,7 +224,7 @@ impl ImageBatch {
                 Ok(_) => formation.record_success(),
                 Err(error) => formation.record_failure(error),
             }
-            result.map(Some).map_err(with_name)
+            result.map_err(with_name)
         };
         self.runner
             .run_or_skip(&self.inputs.images, PlannedImage::label, transfer_client, work_with_named_errors, show)
@@ -229,7 +232,7 @@ impl ImageBatch {
     }
 
     /// Prefixes `error` with the input's path, unless the user named a single image.
-    fn with_input_path(&self, error: CommandError, input: &Path) -> CommandError {
+    pub fn with_input_path(&self, error: CommandError, input: &Path) -> CommandError {
         if self.inputs.is_single() { error } else { error.with_path(input) }
     }
 
@@ -274,11 +277,7 @@ const fn skip_code(reason: SkipReason) -> &'static str {
         SkipReason::Subfolder => "directory",
         SkipReason::LinkedFolder | SkipReason::Unsupported | SkipReason::Unreadable => "unsupported",
         SkipReason::Sealed => "encrypted",
-        SkipReason::NotSealed
-        | SkipReason::Labeled
-        | SkipReason::Closed
-        | SkipReason::NotShared
-        | SkipReason::NotInLink => "unencrypted",
+        SkipReason::NotSealed | SkipReason::Labeled | SkipReason::Closed | SkipReason::NotInLink => "unencrypted",
         SkipReason::Duplicate => "duplicate",
     }
 }
@@ -297,7 +296,6 @@ const fn skip_explanation(reason: SkipReason) -> &'static str {
         SkipReason::NotSealed => "not encrypted, or changed since it was encrypted",
         SkipReason::Duplicate => "duplicate of another input image, and needed only if that is damaged",
         SkipReason::Closed => "its encrypted copies have expired permanently, or their key was retired",
-        SkipReason::NotShared => "not shared with this user",
         SkipReason::NotInLink => {
             "does not identify an image of this share link, which may still include the photo; hint: specify the \
              unchanged original, or an ID from `client images`"

@@ -37,7 +37,7 @@ fn verb_and_input(path: &Path) -> (&'static str, String) {
 }
 
 /// Quotes a path for the shell. Returns `None` if a hint cannot show it exactly.
-fn as_argument(path: &Path) -> Option<String> {
+pub fn as_argument(path: &Path) -> Option<String> {
     let text = path.to_str()?;
     if text.contains(|character: char| character.is_control() || character == '`') {
         return None;

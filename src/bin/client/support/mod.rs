@@ -21,3 +21,4 @@ pub mod signals;
 pub mod test_fixtures;
 pub mod user_identity;
 pub mod wildcards;
+pub mod withheld;

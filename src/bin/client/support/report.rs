@@ -4,9 +4,7 @@
 use std::fmt::Display;
 use std::path::Path;
 
-use image_cloud_base::cli::{
-    fit_terminal, format_message, format_warning, print_warning, split_hints, wrap_for_terminal,
-};
+use image_cloud_base::cli::{fit_terminal, format_message, format_warning, print_warning, wrap_for_terminal};
 use image_cloud_base::diagnostic;
 use image_cloud_base::platform::console;
 use image_cloud_base::terminal::StandardStream;
@@ -135,11 +133,6 @@ pub fn warn(message: impl Display) {
 /// Prints a status message to stderr, with each hint on its own line.
 pub fn notify(message: impl Display) {
     diagnostic!("{}", fit_terminal(&format_message(StandardStream::Stderr, message)));
-}
-
-/// Like [`notify`], for a message that has its own line breaks. The caller escapes the names in it.
-pub fn notify_lines(message: impl Display) {
-    diagnostic!("{}", fit_terminal(&split_hints(message)));
 }
 
 /// Warns that a request is being retried until the cluster is available.

@@ -60,6 +60,17 @@ impl SecretDirectory {
         Ok(file)
     }
 
+    /// Like [`lock`](Self::lock), but returns `None` instead of waiting.
+    pub fn try_lock(&self) -> Result<Option<File>, SecretsError> {
+        let path = self.path("lock");
+        let file = open_private_file(&path).map_err(io_error(&path))?;
+        match file.try_lock() {
+            Ok(()) => Ok(Some(file)),
+            Err(fs::TryLockError::WouldBlock) => Ok(None),
+            Err(fs::TryLockError::Error(source)) => Err(SecretsError::Unusable { path, source }),
+        }
+    }
+
     /// Returns the path of `name` in this directory.
     pub fn path(&self, name: &str) -> PathBuf {
         self.0.join(name)

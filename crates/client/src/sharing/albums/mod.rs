@@ -3,26 +3,14 @@
 //! An album is a file on its owner's machine. The cluster tracks rights and share links per image and has no notion of
 //! albums. Recipients get the album name with each image (`preview.rs`).
 //!
-//! The album's record (`record.rs`, `store.rs`) says who should have access. The ledger, which is the cluster's
-//! replicated state, says who actually has it. An edit (`edit.rs`) makes the ledger match the record:
-//!
-//! 1. It reads both (`observe.rs`).
-//! 2. It plans the work (`plan.rs`, which is pure).
-//! 3. It revokes access (`revoke.rs`).
-//! 4. Only then does it encrypt new images (`add.rs`) and share them (`deliver.rs`).
+//! The album's record (`record.rs`, `store.rs`) says who should have access. An edit (`edit.rs`) changes the record, and
+//! makes the cluster match it with a plan (`photos/plan/album.rs`).
 
-mod add;
-mod deliver;
+mod context;
 mod differences;
 mod edit;
-mod observe;
-mod originals;
-mod permission;
-mod plan;
-mod possible_edits;
-mod record;
-mod restored;
-mod revoke;
+pub(super) mod permission;
+pub(super) mod record;
 mod selector;
 mod store;
 

@@ -14,8 +14,6 @@
 use image_cloud_base::protocol::rights::ViewBalance;
 use serde::{Deserialize, Serialize};
 
-use crate::sharing::share::restored_access::was_taken_away;
-
 /// What a recipient or a link may still do with an image, ordered from least to most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -67,6 +65,16 @@ impl Permission {
         self.actual.map_or(0, |actual| actual.left)
     }
 
+    /// Returns the views ever given, as far as the ledger or the note knows.
+    pub fn granted(&self) -> u64 {
+        self.actual.into_iter().chain(self.noted).map(|balance| balance.granted).max().unwrap_or(0)
+    }
+
+    /// Returns the views that were spent, leased or burned.
+    pub fn used(&self) -> u64 {
+        self.actual.or(self.noted).map_or(0, |balance| balance.spent + balance.leased + balance.burnt)
+    }
+
     /// Whether the ledger has the permission and has not revoked it.
     pub fn is_active(&self) -> bool {
         self.actual.is_some_and(|actual| !actual.is_revoked)
@@ -92,7 +100,11 @@ impl Permission {
     /// Whether the owner has revoked the permission or set its views to zero. Returns `None` if nothing is known.
     pub fn was_taken_away(&self) -> Option<bool> {
         let latest = if self.is_behind() { self.noted } else { self.actual.or(self.noted) };
-        latest.map(|balance| was_taken_away(balance, self.noted))
+        let latest = latest?;
+        // The note tells a quota of zero from a lowered quota that the recipient then used up.
+        let was_used_up = self.noted.is_some_and(|note| note.revoked == latest.revoked && note.left > 0);
+        let was_cleared = latest.left == 0 && latest.revoked > 0 && !was_used_up;
+        Some(latest.is_revoked || was_cleared)
     }
 
     /// Returns what the owner last allowed, less the views that the ledger knows to be spent. Returns `None` if nothing

@@ -51,7 +51,7 @@ pub struct AlbumState {
     /// Images and recipients that are being removed. They stay in the album until their views are revoked.
     pub removed_images: BTreeSet<ImageId>,
     pub removed_recipients: BTreeSet<String>,
-    /// The offers that have yet to be sent to the recipients' inboxes.
+    /// The offers that an earlier release has yet to send.
     pub pending_offers: BTreeSet<Access>,
     /// The images, recipients and links that were removed. They are remembered because a restore can undo their
     /// revocation, and because a repeated edit may ask to remove them again.
@@ -60,9 +60,9 @@ pub struct AlbumState {
     pub former_links: BTreeSet<UserId>,
     /// The folded names and the numbers of the removed links.
     pub former_link_names: BTreeSet<String>,
-    /// The links that expired or were withdrawn, by folded name. A new link with that name inherits the revocations.
+    /// The links that expired or were withdrawn, by folded name. A new link with that name keeps the number.
     pub ended_links: BTreeMap<String, LinkState>,
-    /// Older clients drop this field, so each edit records the names of its inputs again (`plan/names.rs`).
+    /// The paths that earlier releases recorded. The owner's log adopts them.
     pub names: NamesByImage,
 }
 
@@ -79,10 +79,12 @@ pub struct LinkState {
     /// When the link should expire.
     #[serde(default)]
     pub until: Option<UnixMillis>,
-    /// The restrictions that carry over when an image gets a new copy: a revocation, or the views that the old copy had
-    /// left. An image without an entry gets `views`.
+    /// The views that remain for the next copy of an image. Earlier releases also recorded revocations here.
     #[serde(default)]
     pub allowances: BTreeMap<ImageId, Allowance>,
+    /// The views that were used on the earlier copies of each image.
+    #[serde(default)]
+    pub used: BTreeMap<ImageId, u64>,
 }
 
 impl AlbumRecord {
@@ -97,6 +99,12 @@ impl AlbumRecord {
         self.covers(access)
             && !self.state.removed_recipients.contains(recipient)
             && !self.state.removed_images.contains(image)
+    }
+
+    /// Returns the recipients that are not being removed, with their views per image.
+    pub fn recipients(&self) -> impl Iterator<Item = (&String, u64)> {
+        let staying = self.album.readers.iter().filter(|(name, _)| !self.state.removed_recipients.contains(*name));
+        staying.map(|(name, views)| (name, *views))
     }
 
     /// Returns the images that are not being removed.

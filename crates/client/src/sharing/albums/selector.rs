@@ -1,164 +1,159 @@
-//! Finds the image that a user means by a path, a name or an ID.
+//! Finds what the user means by each *selector*, the text after `--remove`.
 
-use std::path::{Path, PathBuf};
+use std::collections::BTreeSet;
+use std::path::Path;
 
 use image_cloud_base::id::ImageId;
-use unicode_normalization::UnicodeNormalization;
 
-use crate::keystore::{CatalogEntry, OriginalImageHash};
-use crate::sharing::ShareError;
-use crate::sharing::batch::id_prefix;
+use super::AlbumEdit;
+use super::context::AlbumContext;
+use crate::keystore::CatalogEntry;
+use crate::sharing::batch::{directory_of, id_prefix};
 use crate::sharing::names::{fold_name, normalize_name};
+use crate::sharing::photos::entry::{Contents, Place};
+use crate::sharing::photos::plan::AlbumChanges;
+use crate::sharing::photos::record::Record;
+use crate::sharing::photos::world::{Input, World};
+use crate::sharing::{AlbumRemoval, ImageSource, SealedImageFile, ShareError};
 
 /// The minimum length of an ID prefix.
 const MIN_ID_DIGITS: usize = 4;
 
-/// The ways in which a selector can match an image, most specific first.
-const RULES: [fn(&Query<'_>, &CatalogEntry) -> bool; 7] = [
-    |query, entry| query.matches_file(entry),
-    |query, entry| query.matches_file_name(entry) && query.matches_directory(entry) && query.matches_contents(entry),
-    |query, entry| query.matches_file_name(entry) && query.matches_contents(entry),
-    |query, entry| query.matches_file_name(entry) && query.matches_directory(entry),
-    |query, entry| query.matches_name_ignoring_case(entry),
-    |query, entry| query.matches_contents(entry),
-    |query, entry| query.matches_id_prefix(entry),
-];
+/// The removals of an edit.
+pub struct Removals {
+    pub changes: AlbumChanges,
+    /// What to report once the removals are complete.
+    pub reports: Vec<AlbumRemoval>,
+}
 
-/// Returns the image that `selector` identifies. `content_hash` is the hash of the file at that path, if there is one.
-///
-/// # Errors
-/// Returns [`ShareError::AmbiguousImage`] if the most specific rule that matches anything matches several images.
-pub fn select_image(
-    selector: &str,
-    content_hash: Option<&OriginalImageHash>,
-    images: &[&CatalogEntry],
-) -> Result<Option<ImageId>, ShareError> {
-    let path = Path::new(selector);
-    let query = Query {
-        text: selector,
-        folded_text: fold_name(selector),
-        file_name: path.file_name().map(|name| normalize_name(&name.to_string_lossy())),
-        file: canonical(path),
-        directory: path.parent().and_then(canonical),
-        content_hash,
-    };
-    for rule in RULES {
-        let mut matches: Vec<&CatalogEntry> = images.iter().copied().filter(|entry| rule(&query, entry)).collect();
-        // An image with several names has consecutive entries.
-        matches.dedup_by_key(|entry| entry.image);
-        match matches[..] {
-            [] => {}
-            [entry] => return Ok(Some(entry.image)),
-            _ => {
-                let candidates = matches.into_iter().map(describe).collect();
-                return Err(ShareError::AmbiguousImage { selector: selector.to_owned(), candidates });
+impl Removals {
+    /// Returns one image for each photo that a selector names, even if an earlier edit has removed it.
+    pub fn images(&self) -> impl Iterator<Item = ImageId> {
+        self.reports.iter().filter_map(|removal| match removal {
+            AlbumRemoval::Image { image, .. } => Some(*image),
+            AlbumRemoval::Recipient(_) | AlbumRemoval::Album => None,
+        })
+    }
+
+    /// Whether every selector names something that was removed earlier.
+    pub fn are_repeated(&self) -> bool {
+        let AlbumChanges { remove_images, remove_recipients, remove_links, .. } = &self.changes;
+        remove_images.is_empty() && remove_recipients.is_empty() && remove_links.is_empty()
+    }
+}
+
+impl AlbumContext<'_> {
+    /// Tries users and links first, then images, and then the items that earlier edits have removed.
+    pub async fn resolve_removals(&self, edit: &AlbumEdit) -> Result<Removals, ShareError> {
+        let photos = self.execution.photos;
+        let mut changes = AlbumChanges { only_removes: true, starts_over: edit.delete, ..self.no_changes() };
+        let record = self.record();
+        let mut reports = Vec::new();
+        if edit.delete {
+            changes.remove_images.extend(&record.album.pictures);
+            changes.remove_recipients.extend(record.album.readers.keys().cloned());
+            changes.remove_links.extend(record.state.links.keys());
+        }
+        for selector in &edit.remove {
+            let name = fold_name(selector);
+            let users: Vec<&String> = record.album.readers.keys().filter(|user| fold_name(user) == name).collect();
+            let links: Vec<_> = photos.read(|_, world| {
+                let active = record.state.links.keys().filter_map(|id| Some((*id, world.links.get(id)?)));
+                active
+                    .filter(|(_, link)| fold_name(&link.name) == name || link.number.to_string() == name)
+                    .map(|(id, _)| id)
+                    .collect()
+            });
+            if !users.is_empty() || !links.is_empty() {
+                changes.remove_recipients.extend(users.into_iter().cloned());
+                changes.remove_links.extend(links);
+                reports.push(AlbumRemoval::Recipient(selector.clone()));
+                continue;
+            }
+
+            let contents = self.identify(selector, edit).await?;
+            let select =
+                |images| photos.read(|record, world| select_images(selector, contents.as_ref(), images, record, world));
+            let is_former_recipient = record.state.former_link_names.contains(&name)
+                || record.state.former_recipients.iter().any(|user| fold_name(user) == name);
+            let selected = select(&record.album.pictures);
+            if let Some(&image) = selected.first() {
+                self.check_one_photo(selector, &selected)?;
+                changes.remove_images.extend(selected);
+                reports.push(AlbumRemoval::Image { selector: selector.clone(), image });
+            } else if is_former_recipient {
+                reports.push(AlbumRemoval::Recipient(selector.clone()));
+            } else if let Some(&image) = select(&record.state.former_images).first() {
+                reports.push(AlbumRemoval::Image { selector: selector.clone(), image });
+            } else {
+                return Err(ShareError::NotInAlbum { selector: selector.clone(), album: record.album.name });
             }
         }
-    }
-    Ok(None)
-}
-
-/// A selector in each of the forms that the rules compare.
-struct Query<'a> {
-    text: &'a str,
-    folded_text: String,
-    file_name: Option<String>,
-    /// The canonical path, if the file exists.
-    file: Option<PathBuf>,
-    /// The canonical path of the parent directory, if the selector names one that exists.
-    directory: Option<PathBuf>,
-    content_hash: Option<&'a OriginalImageHash>,
-}
-
-impl Query<'_> {
-    /// Whether the selector is the path of the entry's file.
-    fn matches_file(&self, entry: &CatalogEntry) -> bool {
-        let Some(file) = &entry.file else { return false };
-        self.file.is_some() && canonical(file) == self.file
+        Ok(Removals { changes, reports })
     }
 
-    /// Whether the selector is a path in the same directory as the image's encrypted file.
-    fn matches_directory(&self, entry: &CatalogEntry) -> bool {
-        let Some(directory) = entry.file.as_deref().and_then(Path::parent) else { return false };
-        self.directory.is_some() && canonical(directory) == self.directory
-    }
-
-    fn matches_file_name(&self, entry: &CatalogEntry) -> bool {
-        self.file_name == Some(normalize_name(&entry.name))
-    }
-
-    fn matches_name_ignoring_case(&self, entry: &CatalogEntry) -> bool {
-        self.folded_text == fold_name(&entry.name)
-    }
-
-    fn matches_contents(&self, entry: &CatalogEntry) -> bool {
-        self.content_hash.is_some() && entry.original.as_ref() == self.content_hash
-    }
-
-    fn matches_id_prefix(&self, entry: &CatalogEntry) -> bool {
-        self.text.len() >= MIN_ID_DIGITS && entry.image.to_string().starts_with(&self.folded_text)
-    }
-}
-
-/// Resolves a path, which may be spelled in another Unicode normalization than on disk.
-fn canonical(path: &Path) -> Option<PathBuf> {
-    let text = path.to_string_lossy();
-    let composed = normalize_name(&text);
-    let decomposed: String = text.nfd().collect();
-    let spellings = [path, Path::new(&composed), Path::new(&decomposed)];
-    spellings.iter().find_map(|spelling| spelling.canonicalize().ok())
-}
-
-fn describe(entry: &CatalogEntry) -> String {
-    let location = entry.file.as_deref().unwrap_or(Path::new(&entry.name));
-    format!("{} ({})", id_prefix(entry.image), location.display())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn entry(id: u8, name: &str, contents: &[u8], file: Option<PathBuf>) -> CatalogEntry {
-        let original = Some(OriginalImageHash::from_bytes(contents));
-        CatalogEntry {
-            image: ImageId([id; 32]),
-            name: name.to_owned(),
-            file,
-            header: String::new(),
-            original,
-            link: None,
+    /// Returns the contents of the file that a selector names, and records an original.
+    async fn identify(&self, selector: &str, edit: &AlbumEdit) -> Result<Option<Contents>, ShareError> {
+        let photos = self.execution.photos;
+        let path = Path::new(selector);
+        if !path.is_file() {
+            return Ok(None);
         }
-    }
-
-    #[test]
-    fn most_specific_match_of_a_path_wins() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("cat.png");
-        std::fs::write(&path, b"cat").unwrap();
-        let neighbor = || Some(directory.path().join("locked_cat.png"));
-        let least_specific_first = [
-            entry(1, "dog.png", b"cat", neighbor()),
-            entry(2, "cat.png", b"dog", neighbor()),
-            entry(3, "cat.png", b"cat", None),
-            entry(4, "cat.png", b"cat", neighbor()),
-            entry(5, "dog.png", b"dog", Some(path.clone())),
-        ];
-        let hash = OriginalImageHash::from_bytes(b"cat");
-        let mut images = Vec::new();
-        for best in &least_specific_first {
-            images.push(best);
-            assert_eq!(select_image(path.to_str().unwrap(), Some(&hash), &images).unwrap(), Some(best.image));
+        let Ok(bytes) = ImageSource::file(path).read(&edit.limits).await else { return Ok(None) };
+        if let Ok(file) = SealedImageFile::parse(bytes.clone(), edit.limits.clone()) {
+            return Ok(photos.read(|_, world| world.catalog.get(file.image).map(CatalogEntry::contents)));
         }
+        let mut inputs = [Input::of_file(path, &bytes)];
+        photos.see(&mut inputs)?;
+        let [input] = inputs;
+        Ok(Some(input.contents))
     }
 
-    #[test]
-    fn ambiguous_name_lists_id_prefixes_that_select_one_image() {
-        let first = entry(0xab, "cat.png", b"one", Some("locked_cat.png".into()));
-        let second = entry(0xcd, "Cat.png", b"two", None);
-        let select = |selector| select_image(selector, None, &[&first, &second]);
-        let error = select("CAT.png").unwrap_err().to_string();
-        assert!(error.contains("abababababab (locked_cat.png), cdcdcdcdcdcd (Cat.png);"), "{error}");
-        assert_eq!(select("CDCD").unwrap(), Some(second.image));
-        assert_eq!(select("cdc").unwrap(), None);
+    fn check_one_photo(&self, selector: &str, images: &[ImageId]) -> Result<(), ShareError> {
+        self.execution.photos.read(|record, world| {
+            let photos: BTreeSet<_> =
+                images.iter().map(|image| record.photo(&world.catalog.contents(*image))).collect();
+            if photos.len() == 1 {
+                return Ok(());
+            }
+            let candidates =
+                images.iter().map(|image| format!("{} ({})", id_prefix(*image), world.catalog.label(*image))).collect();
+            Err(ShareError::AmbiguousImage { selector: selector.to_owned(), candidates })
+        })
     }
+}
+
+/// Returns those of `images` that the most specific rule selects. A file that shows a known photo means that photo.
+/// Otherwise, the selector is a recorded path, a name or an ID prefix.
+fn select_images(
+    selector: &str,
+    contents: Option<&Contents>,
+    images: &BTreeSet<ImageId>,
+    record: &Record,
+    world: &World,
+) -> Vec<ImageId> {
+    let matching = |rule: &dyn Fn(ImageId) -> bool| Vec::from_iter(images.iter().copied().filter(|image| rule(*image)));
+    let photo_of = |image: ImageId| record.photo(&world.catalog.contents(image));
+    let photos = record.photos_of(contents);
+    if !world.copies_of(record, &photos).is_empty() {
+        return matching(&|image| photo_of(image).is_some_and(|photo| photos.contains(&photo)));
+    }
+
+    let path = Path::new(selector);
+    let path = normalize_name(&directory_of(path).join(path.file_name().unwrap_or_default()).to_string_lossy());
+    let name = fold_name(selector);
+    let places = |image: ImageId| {
+        let versions = photo_of(image).into_iter().flat_map(|photo| record.versions(photo));
+        versions.filter_map(|contents| record.version(contents)).flat_map(|version| &version.places)
+    };
+    let rules: [&dyn Fn(ImageId) -> bool; 4] = [
+        &|image| {
+            let is_path = |place: &str| normalize_name(place) == path;
+            is_path(&world.catalog.label(image)) || places(image).filter_map(Place::path).any(is_path)
+        },
+        &|image| fold_name(&world.catalog.name(image)) == name,
+        &|image| places(image).any(|place| fold_name(&place.file_name()) == name),
+        &|image| name.len() >= MIN_ID_DIGITS && image.to_string().starts_with(&name),
+    ];
+    rules.into_iter().map(matching).find(|selected| !selected.is_empty()).unwrap_or_default()
 }

@@ -3,15 +3,14 @@
 //! An [`AlbumRecord`] is an album plus the bookkeeping of its edits. A *direct share* is access that the owner gave
 //! outside any album. Share links are identified by a [`UserId`], because the cluster treats them like users.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::File;
 
 use image_cloud_base::config::secrets::SecretsError;
-use image_cloud_base::id::{ImageId, UserId};
+use image_cloud_base::id::UserId;
 use serde::Deserialize;
 
 use super::Album;
-use super::permission::Allowance;
 use super::record::{Access, AlbumRecord, AlbumState};
 use crate::keystore::{Records, UserIdentity, is_hex_name, read_record};
 use crate::sharing::names::fold_name;
@@ -20,7 +19,7 @@ use crate::sharing::names::fold_name;
 const ALBUMS_DIRECTORY: &str = "albums";
 /// The subdirectory that maps each album's share link numbers to link IDs.
 const LINK_IDS_DIRECTORY: &str = "album-links";
-/// The file in the albums directory that lists the album images that were also shared directly.
+/// The file in the albums directory in which earlier releases listed the album images that were also shared directly.
 const DIRECT_SHARES_FILE: &str = "direct-shares";
 /// Marks a tombstone: the record of a deleted album. It remains so that the album's access can be revoked again if the
 /// cluster is restored from a backup.
@@ -33,14 +32,14 @@ pub struct StoredAlbum {
     /// The album. If it does not exist, this is an empty album with the state of any deleted album of that name.
     pub record: AlbumRecord,
     pub exists: bool,
-    /// The user's other albums.
-    pub others: Records<AlbumRecord>,
+    /// Why another of the user's albums cannot be read.
+    pub others_error: Option<SecretsError>,
 }
 
 impl UserIdentity {
-    /// Takes an exclusive file lock on the albums. Dropping the file releases it.
-    pub fn lock_albums(&self) -> Result<File, SecretsError> {
-        self.directory.child(ALBUMS_DIRECTORY)?.lock()
+    /// Takes an exclusive file lock on the albums, unless another holder has it. Dropping the file releases it.
+    pub(in crate::sharing) fn try_lock_albums(&self) -> Result<Option<File>, SecretsError> {
+        self.directory.child(ALBUMS_DIRECTORY)?.try_lock()
     }
 
     /// Returns the user's albums, sorted by name.
@@ -55,20 +54,14 @@ impl UserIdentity {
         Records { readable: readable.into_iter().map(|record| record.album).collect(), error }
     }
 
-    /// Returns the folded names of the links that each album image is revoked from.
-    pub(in crate::sharing) fn revoked_album_links(&self) -> BTreeMap<ImageId, BTreeSet<String>> {
-        let mut names: BTreeMap<ImageId, BTreeSet<String>> = BTreeMap::new();
-        for AlbumRecord { state, .. } in self.album_records().readable {
-            for link in state.links.values().chain(state.ended_links.values()) {
-                for (image, _) in link.allowances.iter().filter(|(_, allowance)| **allowance == Allowance::Revoked) {
-                    names.entry(*image).or_default().insert(link.name.clone());
-                }
-            }
-        }
-        names
+    /// Returns the readable tombstones.
+    pub(in crate::sharing) fn deleted_album_records(&self) -> Vec<AlbumRecord> {
+        let names = self.record_names(ALBUMS_DIRECTORY).unwrap_or_default();
+        let tombstones = names.iter().filter(|name| name.ends_with(DELETED_SUFFIX));
+        tombstones.filter_map(|name| self.read_album_record(name).ok()?).collect()
     }
 
-    fn album_records(&self) -> Records<AlbumRecord> {
+    pub(in crate::sharing) fn album_records(&self) -> Records<AlbumRecord> {
         let names = match self.record_names(ALBUMS_DIRECTORY) {
             Ok(names) => names,
             Err(error) => return Records::from_iter([Err(error)]),
@@ -94,14 +87,14 @@ impl UserIdentity {
         let mut others = self.album_records();
         if let Some(position) = position_by_name(&others.readable, name) {
             let record = others.readable.remove(position);
-            return Ok(StoredAlbum { record, exists: true, others });
+            return Ok(StoredAlbum { record, exists: true, others_error: others.error });
         }
         if let Some(error) = others.error {
             return Err(error);
         }
         let state = self.read_album_record(&tombstone_file_name(name))?.unwrap_or_default().state;
         let record = AlbumRecord { album: Album { name: name.to_owned(), ..Album::default() }, state };
-        Ok(StoredAlbum { record, exists: false, others })
+        Ok(StoredAlbum { record, exists: false, others_error: None })
     }
 
     /// Turns an album's file into a tombstone. This is the last step of an edit that deletes the album, after all of
@@ -110,59 +103,24 @@ impl UserIdentity {
         self.directory.child(ALBUMS_DIRECTORY)?.rename(&album_file_name(name), &tombstone_file_name(name))
     }
 
-    pub(super) fn save_album_record(&self, record: &AlbumRecord) -> Result<(), SecretsError> {
+    pub(in crate::sharing) fn save_album_record(&self, record: &AlbumRecord) -> Result<(), SecretsError> {
         self.directory.child(ALBUMS_DIRECTORY)?.write(&album_file_name(&record.album.name), &album_record_json(record))
     }
 
-    pub(super) fn direct_shares(&self) -> Result<BTreeSet<Access>, SecretsError> {
+    pub(in crate::sharing) fn direct_shares(&self) -> Result<BTreeSet<Access>, SecretsError> {
         let path = self.directory.path(ALBUMS_DIRECTORY).join(DIRECT_SHARES_FILE);
         let shares = read_record(&path, "list of direct shares", |json| serde_json::from_str(json).ok())?;
         Ok(shares.unwrap_or_default())
     }
 
-    pub(super) fn save_direct_shares(&self, shares: &BTreeSet<Access>) -> Result<(), SecretsError> {
-        let json = serde_json::to_string(shares).expect("direct shares should serialize to JSON");
-        self.directory.child(ALBUMS_DIRECTORY)?.write(DIRECT_SHARES_FILE, &json)
-    }
-
-    /// Records that `images` were shared directly with `recipients`, so that removing an image from an album does not
-    /// revoke that access.
-    ///
-    /// Only access that an album also gives is recorded. If an image is added to an album later, `plan.rs` detects the
-    /// direct share by itself, because the recipient already has views.
-    pub(in crate::sharing) fn record_direct_shares(
-        &self,
-        images: &[ImageId],
-        recipients: &[&str],
-    ) -> Result<(), SecretsError> {
-        if images.is_empty() {
-            return Ok(());
-        }
-        let albums = self.album_records();
-        let has_unreadable_album = albums.error.is_some();
-        let mut new_shares = BTreeSet::new();
-        for &recipient in recipients {
-            for &image in images {
-                let access = (recipient.to_owned(), image);
-                let may_be_in_album = has_unreadable_album || albums.readable.iter().any(|album| album.covers(&access));
-                if may_be_in_album {
-                    new_shares.insert(access);
-                }
-            }
-        }
-        if new_shares.is_empty() {
-            return Ok(());
-        }
-
-        let _lock = self.lock_albums()?;
-        let mut shares = self.direct_shares()?;
-        shares.extend(new_shares);
-        self.save_direct_shares(&shares)
-    }
-
     /// Records the ID of an album's share link. The number alone is ambiguous because a cluster restored from a backup
     /// reuses numbers.
-    pub(super) fn save_album_link_id(&self, album: &Album, number: u64, id: UserId) -> Result<(), SecretsError> {
+    pub(in crate::sharing) fn save_album_link_id(
+        &self,
+        album: &Album,
+        number: u64,
+        id: UserId,
+    ) -> Result<(), SecretsError> {
         self.directory.child(LINK_IDS_DIRECTORY)?.write(&link_id_file(album, number), &id.to_string())
     }
 
@@ -225,7 +183,7 @@ fn link_id_file(album: &Album, number: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::ClusterId;
+    use image_cloud_base::id::{ClusterId, ImageId};
 
     use super::*;
     use crate::keystore::KeyStore;

@@ -33,6 +33,8 @@ pub enum BatchError {
         "the encrypted image was written to {location} but is no longer there; hint: specify the path of the encrypted file"
     )]
     Moved { location: String },
+    #[error("only the image's owner can change its permissions")]
+    NotTheOwner,
     #[error("another input holds the same image")]
     Duplicate,
     /// A pipe that was read during the batch delivered no image, perhaps because Ctrl-C ended its writer.

@@ -162,11 +162,6 @@ pub fn directory_of(path: &Path) -> PathBuf {
     directory
 }
 
-/// Whether two files are in one directory. Compares text, because an album records its paths as text.
-pub fn is_same_directory(first: &Path, second: &Path) -> bool {
-    directory_of(first).to_string_lossy() == directory_of(second).to_string_lossy()
-}
-
 /// Returns a file's name without its extension, for comparing it with the name of a sealed copy.
 pub(crate) fn stem(path: &Path) -> String {
     normalize_name(&path.file_stem().unwrap_or_default().to_string_lossy())

@@ -61,6 +61,7 @@ impl BatchInputs {
         }
 
         let Plan { images, mut skipped, mut failed } = plan(entries, scan.options.wanted);
+        let images = scan.planned_images.take().unwrap_or(images);
         for input in &mut failed {
             explain_not_sealed(input, &scan.options.limits);
         }
@@ -200,7 +201,7 @@ impl BatchInputs {
     }
 
     /// Returns the IDs of the sealed images.
-    pub fn ids(&self) -> BTreeSet<ImageId> {
+    fn ids(&self) -> BTreeSet<ImageId> {
         self.images.iter().filter_map(|image| image.id).collect()
     }
 

@@ -25,11 +25,11 @@ mod scan;
 #[cfg(test)]
 mod tests;
 
-pub use copies::PermissionChange;
+pub(crate) use copies::ScannedInput;
 pub use error::BatchError;
 pub(crate) use error::is_temporary;
 pub(crate) use files::stem;
-pub(crate) use files::{canonical, directory_of, is_same_directory, list_folder, read_intact, read_native_header};
+pub(crate) use files::{canonical, directory_of, list_folder, read_intact, read_native_header, read_sealed};
 pub use files::{file_name, is_pipe, read_any_image, read_original, read_prefix};
 pub use inputs::{BatchInputs, FromFile};
 pub use other_kind::is_sealed_input;
@@ -39,4 +39,4 @@ pub use plan::{FailedInput, PlannedImage, SkipReason, SkippedFile, Wanted};
 pub(crate) use record::{BatchRecord, SavedFile};
 pub(crate) use runner::run_in_order;
 pub use runner::{Turn, run_in_order_with_pipes};
-pub use scan::{InputPhotos, Scan, ScanOptions, as_id_prefix, other_copies};
+pub use scan::{Scan, ScanOptions, as_id_prefix};

@@ -69,9 +69,9 @@ pub enum EntryKind {
     Id(ImageId),
     /// A sealed file whose header is unreadable.
     Damaged(BatchError),
-    /// A file that needs no handling, because another entry stands for it. It is either a duplicate of an earlier
-    /// original, or a sealed file in a command about a share link. A link has its own sealed copy of each original, and
-    /// that copy is selected instead.
+    /// An input that the command has dealt with itself.
+    Handled,
+    /// A duplicate of an earlier original, which stands for it.
     Represented,
     Skipped(SkipReason),
     Failed(BatchError),
@@ -117,8 +117,6 @@ pub enum SkipReason {
     Duplicate,
     /// No recipient can ever open a copy of this original again.
     Closed,
-    /// The command concerns a user who has no permission for any copy of this original.
-    NotShared,
     /// The command concerns a share link, and this file leads to none of its images.
     NotInLink,
 }
@@ -226,6 +224,7 @@ fn decide(kind: EntryKind, wanted: Wanted, context: EntryContext) -> Decision {
         EntryKind::Damaged(_) if skips_sealed_files => Decision::Skip(SkipReason::Sealed),
         EntryKind::Damaged(error) | EntryKind::Failed(error) => Decision::Fail(error),
         EntryKind::Id(image) => Decision::SelectId(image),
+        EntryKind::Handled => Decision::SelectCopies(Vec::new()),
         EntryKind::Folder | EntryKind::Represented => Decision::Ignore,
         EntryKind::Skipped(reason) => Decision::Skip(reason),
     }

@@ -64,6 +64,20 @@ impl<T: Serialize + DeserializeOwned> BatchRecord<T> {
         BatchRecord::open_at(key_store, &fingerprint, inputs.images.len(), unix_millis())
     }
 
+    /// Like [`open`](Self::open), for a command whose only result may also have to be resumed.
+    pub fn open_even_for_one(
+        key_store: &SecretDirectory,
+        command: &str,
+        inputs: &BatchInputs,
+    ) -> Result<BatchRecord<T>, SecretsError> {
+        BatchRecord::open_at(
+            key_store,
+            &format!("{command}\n{}", inputs.fingerprint()),
+            inputs.images.len(),
+            unix_millis(),
+        )
+    }
+
     fn open_at(
         key_store: &SecretDirectory,
         fingerprint: &str,

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use crate::api::Cluster;
 
 /// The most items that have started but are not reported, unless they transfer images. It bounds both the memory for
-/// images, and what a user must check after an interruption. docs/sharing.md promises this number.
+/// images, and what is in doubt after an interruption.
 const MAX_UNREPORTED: usize = 4;
 
 /// How often to check whether there is capacity for another image. An upload that saturates the network link takes much

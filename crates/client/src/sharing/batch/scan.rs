@@ -16,9 +16,9 @@ use image_cloud_base::protocol::inbox::InboxItemKind;
 use image_cloud_image::{ImageFileFormat, ImageSizeLimits, has_sealed_prefix, may_be_reencoded};
 
 use super::error::BatchError;
-use super::files::{is_pipe, list_folder, read_any_image, read_prefix, read_sealed, stem, unreadable};
+use super::files::{is_pipe, list_folder, read_any_image, read_prefix, read_sealed, unreadable};
 use super::pipes::SealedPipes;
-use super::plan::{Entry, EntryKind, SkipReason, Wanted};
+use super::plan::{Entry, EntryKind, PlannedImage, SkipReason, Wanted};
 use crate::api::{ClientError, new_request_id};
 use crate::keystore::{CatalogEntry, KeyStore, OriginalImageHash, UserIdentity};
 use crate::sharing::{SealedImageFile, UserSession};
@@ -42,21 +42,10 @@ pub struct Scan {
     pub(super) pipes: SealedPipes,
     pub(super) catalog: BTreeMap<ImageId, CatalogEntry>,
     catalog_error: Option<SecretsError>,
-    /// The file names, without extension, under which each original was found. Only originals with copies are listed.
-    pub(super) original_stems: BTreeMap<OriginalImageHash, BTreeSet<String>>,
-    /// The originals with copies that the user named as arguments, even if a folder has the same contents.
-    pub(super) named_originals: BTreeSet<OriginalImageHash>,
+    /// The images of a command that has selected them itself.
+    pub(super) planned_images: Option<Vec<PlannedImage>>,
     /// The number given to each original file, so that several paths to one file count as one image.
     file_numbers: BTreeMap<FileId, usize>,
-}
-
-/// The photos that a command's inputs refer to, whether or not the command selects an image for them.
-#[derive(Default)]
-pub struct InputPhotos {
-    pub(crate) sealed: BTreeSet<ImageId>,
-    pub(crate) hashes: BTreeSet<OriginalImageHash>,
-    /// The originals' file names, without extension. An original may have been deleted.
-    pub(crate) stems: BTreeSet<String>,
 }
 
 impl Scan {
@@ -68,8 +57,7 @@ impl Scan {
             pipes: SealedPipes::default(),
             catalog: BTreeMap::new(),
             catalog_error: None,
-            original_stems: BTreeMap::new(),
-            named_originals: BTreeSet::new(),
+            planned_images: None,
             file_numbers: BTreeMap::new(),
         };
         for path in arguments {
@@ -124,23 +112,6 @@ impl Scan {
         }
     }
 
-    /// Call this before narrowing the scan, which drops entries.
-    pub fn photos(&self) -> InputPhotos {
-        let mut photos = InputPhotos::default();
-        for entry in &self.entries {
-            match &entry.kind {
-                EntryKind::Sealed { image, .. } | EntryKind::Id(image) => _ = photos.sealed.insert(*image),
-                EntryKind::Original { hash, .. } => {
-                    photos.hashes.extend(hash.clone());
-                    photos.stems.insert(stem(&entry.path));
-                }
-                EntryKind::Represented | EntryKind::Failed(_) => _ = photos.stems.insert(stem(&entry.path)),
-                _ => {}
-            }
-        }
-        photos
-    }
-
     /// Takes the error of an unreadable catalog entry. After such an error, the scan may have missed a copy.
     pub fn take_catalog_error(&mut self) -> Option<SecretsError> {
         self.catalog_error.take()
@@ -176,10 +147,6 @@ impl Scan {
         for entry in &mut self.entries {
             let EntryKind::Original { hash: Some(hash), copies, .. } = &mut entry.kind else { continue };
             let Some(unclaimed) = by_original.get_mut(&*hash) else { continue };
-            self.original_stems.entry(hash.clone()).or_default().insert(stem(&entry.path));
-            if entry.folder.is_none() {
-                self.named_originals.insert(hash.clone());
-            }
             // Every list starts with at least one copy, so an empty one has been taken.
             let is_claimed_by_earlier_original = unclaimed.is_empty();
             if is_claimed_by_earlier_original {
@@ -338,15 +305,6 @@ pub fn as_id_prefix(argument: &Path) -> Option<String> {
     let text = argument.to_str()?;
     let is_id = text.len() >= MIN_ID_DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     if is_id && !argument.exists() { Some(text.to_lowercase()) } else { None }
-}
-
-/// Returns the IDs and names of the other images that `owner` sealed from the originals of `images`.
-pub fn other_copies(owner: &UserIdentity, images: &BTreeSet<ImageId>) -> BTreeMap<ImageId, String> {
-    let records = owner.readable_catalog_entries().readable.into_iter().filter(|record| record.original.is_some());
-    let (selected, mut others): (Vec<_>, Vec<_>) = records.partition(|record| images.contains(&record.image));
-    let originals: BTreeSet<_> = selected.into_iter().map(|record| record.original).collect();
-    others.retain(|record| originals.contains(&record.original));
-    others.into_iter().map(|record| (record.image, record.name)).collect()
 }
 
 fn find_record(store: &KeyStore, prefix: String) -> Result<CatalogEntry, BatchError> {

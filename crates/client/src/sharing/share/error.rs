@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use image_cloud_base::cli::ShellSyntax;
 use image_cloud_base::config::secrets::SecretsError;
+use image_cloud_base::protocol::rights::MAX_RIGHTS;
 use image_cloud_image::ImageError;
 use thiserror::Error;
 
@@ -47,6 +48,13 @@ pub enum ShareError {
     #[error("the image was encrypted but not offered: {source}; hint: run `{retry}` to finish")]
     NotOffered { file: PathBuf, retry: String, source: Box<SharingError> },
 
+    #[error("{image} changed while it was being shared; hint: run the command again")]
+    Changed { image: String },
+    /// Nothing was given. [`ShareWarning::Withheld`](super::ShareWarning::Withheld) lists the images.
+    #[error("nothing was shared, because every image is withheld")]
+    AllWithheld,
+    #[error("an album can have at most {MAX_RIGHTS} recipients; hint: remove one with --remove, or use a share link")]
+    TooManyRecipients,
     #[error("album {album} not found; hint: run `client album {} IMAGE --to USER=VIEWS` to create it", quote(.album))]
     NoSuchAlbum { album: String },
     #[error(

@@ -1,238 +1,266 @@
-//! Creates share links. Images are prepared and uploaded a few at a time, and each link is committed at the end.
-//!
-//! A *draft* is a link that is not committed yet. A *link copy* is the version of an image that links serve, usually a
-//! screen-sized JPEG.
+//! Creates and changes share links, as a plan requires. Images are prepared once for all links and uploaded a few at a
+//! time. A link's changes are collected in a *draft*, and take effect when that is committed.
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
-use image_cloud_base::id::ImageId;
+use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_base::protocol::rights::{MAX_VIEWS, ViewBalance};
 use image_cloud_base::protocol::user::UnixMillis;
-use image_cloud_image::has_sealed_prefix;
+use parking_lot::Mutex;
 
-use super::earlier_access::EarlierAccess;
 use super::request::SourceContents;
-use super::restored_access::{Holder, PhotoAccess, RestoredImage, Restriction};
-use super::{ImageSource, LinkChange, LinkRecipient, ShareError, ShareWarning, SharedLink, Sharer, blocking};
+use super::{Execution, LinkChange, LinkRecipient, ShareError, ShareWarning, SharedLink, Sharer, blocking};
+use crate::sharing::albums::permission::Allowance;
 use crate::sharing::names::fold_name;
+use crate::sharing::photos::plan::{LinkCopy, LinkUpdate};
+use crate::sharing::photos::step::{Step, Views};
 use crate::sharing::{ShareLinkEditor, ShareLinkImageCopy, ShareLinkOptions};
 
-/// A new or changed link that is not committed yet.
-pub struct LinkDraft<'a> {
-    pub editor: ShareLinkEditor<'a>,
-    pub recipient: LinkRecipient,
-    pub until: UnixMillis,
+struct Draft<'a> {
+    update: &'a LinkUpdate,
+    editor: ShareLinkEditor<'a>,
+    until: UnixMillis,
+    /// The planned copies that fit into the link.
+    to_add: &'a [LinkCopy],
+    uploaded: Mutex<Vec<Uploaded<'a>>>,
 }
 
-/// A photo that was added to every draft.
-struct UploadedPhoto {
-    label: String,
-    /// The ID of each link's copy, in the order of the drafts.
-    copies: Vec<ImageId>,
-    earlier_access: PhotoAccess,
+struct Uploaded<'a> {
+    planned: &'a LinkCopy,
+    copy: ImageId,
     warnings: Vec<ShareWarning>,
 }
 
 impl<'a> Sharer<'a> {
-    /// Validates the requested links without creating them.
-    pub(super) async fn draft_links(&self, image_count: usize) -> Result<Vec<LinkDraft<'a>>, ShareError> {
-        let mut drafts = Vec::new();
-        for recipient in &self.request.links {
-            let draft = self.draft_link(recipient).await?;
-            draft.editor.check_room(image_count)?;
-            drafts.push(draft);
-        }
-        Ok(drafts)
-    }
-
-    /// Starts a new, empty link for `recipient`.
-    pub async fn draft_link(&self, recipient: &LinkRecipient) -> Result<LinkDraft<'a>, ShareError> {
-        let until = self.request.link_expiry(self.session.about.now);
-        let options = ShareLinkOptions { name: recipient.name.clone(), views: recipient.views, until };
-        let editor = self.session.new_share_link(&options).await?;
-        Ok(self.draft(editor, recipient, until))
-    }
-
-    /// Wraps the editor of a new or existing link in a draft, and sets the requested title and previews.
-    pub fn draft(
+    /// Starts a new, empty link, which also checks that it can be created.
+    pub async fn new_link(
         &self,
-        mut editor: ShareLinkEditor<'a>,
         recipient: &LinkRecipient,
-        until: UnixMillis,
-    ) -> LinkDraft<'a> {
-        editor.set_title(self.request.title.as_deref());
-        editor.set_preview(self.request.preview);
-        LinkDraft { editor, recipient: recipient.clone(), until }
+        now: UnixMillis,
+    ) -> Result<ShareLinkEditor<'a>, ShareError> {
+        let options = ShareLinkOptions::new(&recipient.name, recipient.views, self.request.link_expiry(now));
+        Ok(self.session.new_share_link(&options).await?)
     }
+}
 
-    /// Adds an image to a link, and returns the ID of the link's copy.
-    pub async fn upload(&self, draft: &LinkDraft<'_>, copy: &ShareLinkImageCopy) -> Result<ImageId, ShareError> {
-        draft.editor.add(copy, &self.request.limits).await.map_err(|error| match error.problem_code() {
-            // The cluster accepts no more uploads, so the remaining images would fail too.
-            Some(ProblemCode::StorageFull | ProblemCode::Conflict) => ShareError::LinkStorage(error),
-            _ => ShareError::Sharing(error),
-        })
-    }
-
-    /// Adds every image to every link, and commits the links.
-    pub(super) async fn create_links(
-        &self,
-        drafts: Vec<LinkDraft<'a>>,
-        images: &[ImageSource],
-        earlier: &EarlierAccess<'_>,
-    ) -> Result<(), ShareError> {
-        if drafts.is_empty() {
-            return Ok(());
-        }
-        let upload = async |source: &ImageSource| self.upload_to_all(&drafts, source, earlier).await;
-        let results = self.for_each(images, upload).await?;
-        let mut photos = Vec::new();
-        for (source, result) in images.iter().zip(results) {
-            match result {
-                Ok(photo) => photos.push(photo),
-                Err(error) => self.fail(Some(source.label()), error),
+impl Execution<'_> {
+    pub(super) async fn update_links(&self, updates: &[LinkUpdate], known_blocks: usize) -> Result<(), ShareError> {
+        let mut drafts = Vec::new();
+        for update in updates {
+            match self.draft(update).await {
+                Ok(draft) => drafts.push(draft),
+                Err(error) => self.report_link_error(update, error),
             }
         }
-
-        let warnings: Vec<ShareWarning> = photos.iter().flat_map(|photo| photo.warnings.clone()).collect();
-        for (draft_index, draft) in drafts.into_iter().enumerate() {
-            let all_images_failed = !images.is_empty() && draft.editor.images().is_empty();
-            if all_images_failed {
-                // The failures reported above explain why there is no link.
-                continue;
+        let mut by_source: BTreeMap<_, Vec<(&Draft<'_>, &LinkCopy)>> = BTreeMap::new();
+        for draft in &drafts {
+            for planned in draft.to_add {
+                by_source.entry((planned.input, planned.image)).or_default().push((draft, planned));
             }
-            let mut link = self.commit_link(draft, warnings.clone()).await?;
-            for (restriction, restored) in restored_images(&photos, draft_index, &link.recipient) {
-                let warning = restriction.link_warning(&link, &restored, self.session.identity.name());
-                link.warnings.push(warning);
+        }
+        let uploads: Vec<_> = by_source.into_values().collect();
+        let results = self.sharer.for_each(&uploads, async |targets| self.upload_to_links(targets).await).await?;
+        for (targets, result) in uploads.iter().zip(results) {
+            if let Err(error) = result {
+                let (_, planned) = targets[0];
+                let is_requested = planned.input.is_some() || targets.iter().any(|(draft, _)| draft.update.is_named);
+                self.report_failure(self.label(planned.input, planned.image), error, is_requested);
             }
-            self.report_link(link);
+        }
+        for draft in drafts {
+            let update = draft.update;
+            match self.commit(draft, known_blocks).await {
+                Err(error) if is_only_pruning(update) => self.report_link_error(update, error),
+                result => result?,
+            }
         }
         Ok(())
     }
 
-    /// Adds one image to every link.
-    async fn upload_to_all(
-        &self,
-        drafts: &[LinkDraft<'a>],
-        source: &ImageSource,
-        earlier: &EarlierAccess<'_>,
-    ) -> Result<UploadedPhoto, ShareError> {
-        let copy = self.link_copy(source).await?;
-        let earlier_access = earlier.of_original(&copy.original_hash).await?;
-        let mut copies = Vec::new();
-        for draft in drafts {
-            copies.push(self.upload(draft, &copy).await?);
+    async fn draft<'u>(&'u self, update: &'u LinkUpdate) -> Result<Draft<'u>, ShareError> {
+        let request = self.sharer.request;
+        let views = update.recipient.views;
+        // The views change first, because they do not depend on the link's list, which may be lost.
+        self.run_each(&Vec::from_iter(update.steps.iter().map(|step| vec![step.clone()]))).await?;
+        let (mut editor, until) = match update.id.and_then(|id| self.photos.link(id)) {
+            Some(link) => {
+                let mut editor = self.photos.session.open_share_link(&link, views, update.replaces_list).await?;
+                let until = update.new_expiry.unwrap_or(link.until);
+                editor.set_expiry(until)?;
+                editor.retain(|copy| update.kept.contains(&copy));
+                if update.changes_views {
+                    editor.set_view_limit(views);
+                }
+                (editor, until)
+            }
+            None => (
+                self.sharer.new_link(&update.recipient, self.photos.now()).await?,
+                request.link_expiry(self.photos.now()),
+            ),
+        };
+        editor.set_title(request.title.as_deref());
+        editor.set_preview(request.preview);
+        // If the new images do not fit into the link, add none of them, but still make the other changes.
+        let mut to_add = &update.added[..];
+        if let Err(error) = editor.check_room(to_add.len()) {
+            self.report_link_error(update, error.into());
+            to_add = &[];
         }
-        let warnings = self.report_image_warnings(&copy);
-        Ok(UploadedPhoto { label: source.label(), copies, earlier_access, warnings })
+        Ok(Draft { update, editor, until, to_add, uploaded: Mutex::default() })
     }
 
-    /// Reads an original, and returns the version of it that links serve.
-    pub async fn link_copy(&self, source: &ImageSource) -> Result<ShareLinkImageCopy, ShareError> {
-        if let SourceContents::LinkCopy(copy) = &source.contents {
-            return Ok(copy.as_ref().clone());
+    /// Adds one image to some links.
+    async fn upload_to_links<'d>(&self, targets: &[(&Draft<'d>, &'d LinkCopy)]) -> Result<(), ShareError> {
+        let (_, source) = targets[0];
+        let image = self.prepare_link_copy(source).await?;
+        let warnings: Vec<ShareWarning> = image.warnings().iter().cloned().map(ShareWarning::LinkImage).collect();
+        for &(draft, planned) in targets {
+            let copy = draft.editor.add(&image, &self.sharer.request.limits).await.map_err(|error| {
+                match error.problem_code() {
+                    // The cluster accepts no more uploads, so the remaining images would fail too.
+                    Some(ProblemCode::StorageFull | ProblemCode::Conflict) => ShareError::LinkStorage(error),
+                    _ => ShareError::Sharing(error),
+                }
+            })?;
+            draft.uploaded.lock().push(Uploaded { planned, copy, warnings: warnings.clone() });
         }
-        let original = source.read(&self.request.limits).await?;
-        if has_sealed_prefix(&original) {
-            return Err(ShareError::LinkToEncrypted { image: source.label() });
-        }
-        self.link_copy_of_original(&source.name, original).await
+        warnings.into_iter().for_each(|warning| self.sharer.warn(warning));
+        Ok(())
     }
 
-    pub async fn link_copy_of_original(&self, name: &str, original: Bytes) -> Result<ShareLinkImageCopy, ShareError> {
-        let name = name.to_owned();
-        let send_original = self.request.send_originals;
-        let limits = self.request.limits.clone();
+    /// Returns the version of an image that links serve, usually a screen-sized JPEG.
+    async fn prepare_link_copy(&self, planned: &LinkCopy) -> Result<ShareLinkImageCopy, ShareError> {
+        let original_input = planned.input.filter(|input| self.inputs[*input].encrypted.is_none());
+        let (name, original) = match (original_input, planned.image) {
+            (Some(input), _) => {
+                if let SourceContents::LinkCopy(copy) = &self.sources[input].contents {
+                    return Ok(copy.as_ref().clone());
+                }
+                (self.sources[input].name.clone(), self.read_original(input).await?)
+            }
+            (None, Some(image)) => {
+                let (file, _) = self.read_copy(image).await?;
+                let name = self.photos.read(|_, world| world.catalog.name(image));
+                (name, self.photos.session.open_as_owner(&file).await?.into())
+            }
+            (None, None) => {
+                return Err(ShareError::LinkToEncrypted { image: self.label(planned.input, None).unwrap_or_default() });
+            }
+        };
+        let send_original = self.sharer.request.send_originals;
+        let limits = self.sharer.request.limits.clone();
         Ok(blocking(move || ShareLinkImageCopy::from_original(&name, original, send_original, &limits)).await?)
     }
 
-    /// Reports and returns the warnings about an image in a link.
-    pub fn report_image_warnings(&self, copy: &ShareLinkImageCopy) -> Vec<ShareWarning> {
-        let warnings: Vec<ShareWarning> = copy.warnings().iter().cloned().map(ShareWarning::LinkImage).collect();
-        for warning in &warnings {
-            self.warn(warning.clone());
+    async fn commit(&self, draft: Draft<'_>, known_blocks: usize) -> Result<(), ShareError> {
+        let Draft { update, editor, until, uploaded, .. } = draft;
+        let (photos, id) = (self.photos, editor.id());
+        let uploaded = uploaded.into_inner();
+        if editor.images().is_empty() && !update.added.is_empty() {
+            // The failures that were reported explain why there is no link.
+            return Ok(());
         }
-        warnings
-    }
-
-    /// Commits a link. The result's `change` is always `Created`, so a caller that edits an existing link must set it.
-    pub async fn commit_link(
-        &self,
-        LinkDraft { editor, recipient, until }: LinkDraft<'_>,
-        mut warnings: Vec<ShareWarning>,
-    ) -> Result<SharedLink, ShareError> {
-        let image_count = editor.images().len();
-        let is_new = editor.is_new();
+        self.record_link(update, id, until, &uploaded)?;
+        let copies: Vec<ImageId> = editor.images().into_iter().map(|(copy, _)| copy).collect();
         let link = editor.commit().await?.link;
-        if is_new && !link.is_public {
-            warnings.push(ShareWarning::LinkNotPublic);
+
+        // A commit gives every new copy the link's full views and lifetime.
+        let mut steps: Vec<Step> = update.limits.iter().map(|&(copy, until)| Step::ExpireBy(copy, until)).collect();
+        for &Uploaded { planned, copy, .. } in &uploaded {
+            steps.extend(planned.views.map(|views| Step::SetViews((copy, id), Views::Exactly(views))));
+            steps.extend(planned.until.map(|until| Step::ExpireBy(copy, until)));
         }
-        Ok(SharedLink {
-            change: LinkChange::Created,
+        photos.note_link(id, &update.recipient.name, &copies);
+        let result = self.run_each(&Vec::from_iter(steps.into_iter().map(|step| vec![step]))).await;
+        photos.yield_to_new_blocks(known_blocks, id, &copies).await?;
+        result?;
+        let album = self.album.lock().clone();
+        if let Some(mut record) = album {
+            photos.session.identity.save_album_link_id(&record.album, link.number, id)?;
+            record.list_link(link.number, id);
+            self.save_album(record)?;
+        }
+
+        let mut added: Vec<ImageId> = uploaded.iter().filter_map(|uploaded| uploaded.planned.image).collect();
+        added.sort();
+        let mut warnings: Vec<ShareWarning> = uploaded.into_iter().flat_map(|uploaded| uploaded.warnings).collect();
+        let change = match update.id {
+            None => {
+                warnings.extend((!link.is_public).then_some(ShareWarning::LinkNotPublic));
+                LinkChange::Created
+            }
+            Some(_) if update.changes_views => LinkChange::Reset,
+            Some(_) => LinkChange::Renewed,
+        };
+        let LinkRecipient { name: recipient, views } = update.recipient.clone();
+        let link = SharedLink {
+            change,
             number: link.number,
-            recipient: recipient.name,
+            recipient,
             url: link.url,
             is_public: link.is_public,
-            views: recipient.views,
+            views,
             until,
-            image_count,
+            image_count: copies.len(),
             warnings,
-        })
-    }
-}
-
-/// Returns the images of one link that its recipient had lost access to.
-fn restored_images(
-    photos: &[UploadedPhoto],
-    draft_index: usize,
-    recipient: &str,
-) -> BTreeMap<Restriction, Vec<RestoredImage>> {
-    let holder = Holder::Link(fold_name(recipient));
-    let mut restored: BTreeMap<Restriction, Vec<RestoredImage>> = BTreeMap::new();
-    for photo in photos {
-        let image = photo.copies[draft_index];
-        if let Some(restriction) = photo.earlier_access.lifted_restriction(image, &holder, recipient) {
-            restored.entry(restriction).or_default().push(RestoredImage { image, label: photo.label.clone() });
-        }
-    }
-    restored
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::sharing::share::restored_access::CopyAccess;
-
-    #[test]
-    fn undo_command_names_the_restored_copies_of_its_own_link() {
-        let photo = |label: &str, copies: [u8; 2], is_closed| {
-            let earlier = CopyAccess { is_closed, ..CopyAccess::default() };
-            UploadedPhoto {
-                label: label.to_owned(),
-                copies: copies.map(|byte| ImageId([byte; 32])).to_vec(),
-                earlier_access: PhotoAccess { copies: BTreeMap::from([(ImageId([0; 32]), earlier)]) },
-                warnings: Vec::new(),
-            }
         };
-        let photos = [photo("a.png", [1, 2], true), photo("b.png", [3, 4], false), photo("c.png", [5, 6], true)];
-        let (restriction, restored) = restored_images(&photos, 1, "Mum").pop_first().unwrap();
-        for (image_count, undo) in [(3, "revoke 020202020202 060606060606 7"), (2, "withdraw 7")] {
-            let link = SharedLink {
-                change: LinkChange::Created,
-                number: 7,
-                recipient: "Mum".to_owned(),
-                url: String::new(),
-                is_public: true,
-                views: None,
-                until: UnixMillis(0),
-                image_count,
-                warnings: Vec::new(),
-            };
-            let warning = restriction.link_warning(&link, &restored, "alice").to_string();
-            assert!(warning.contains("Mum (share link 7) access to a.png, c.png, which you had closed"), "{warning}");
-            assert!(warning.ends_with(&format!("`client {undo} --user alice`")), "{warning}");
+        if update.is_named {
+            self.sharer.report_link(link.clone());
+        }
+        if update.id.is_some() && !added.is_empty() {
+            self.sharer.report_link(SharedLink { change: LinkChange::Extended(added), ..link });
+        }
+        Ok(())
+    }
+
+    /// Records an album's link before its commit, so that the next edit finds it even if this one is interrupted.
+    fn record_link(
+        &self,
+        update: &LinkUpdate,
+        id: UserId,
+        until: UnixMillis,
+        uploaded: &[Uploaded<'_>],
+    ) -> Result<(), ShareError> {
+        let Some(mut record) = self.album.lock().clone() else { return Ok(()) };
+        let state = record.state.links.entry(id).or_default();
+        state.name = fold_name(&update.recipient.name);
+        state.views = update.recipient.views;
+        state.until = Some(until);
+        let initial_balance = ViewBalance::with_views(state.views.unwrap_or(MAX_VIEWS));
+        for &Uploaded { planned, copy, .. } in uploaded {
+            state.copies.extend(planned.image.map(|image| (image, copy)));
+            if let Some(views) = planned.views {
+                self.photos.session.identity.note_permission(
+                    copy,
+                    id,
+                    Allowance::Views(views).applied_to(initial_balance),
+                )?;
+            }
+        }
+        self.save_album(record)
+    }
+
+    /// Reports an error that concerns a whole link instead of one image.
+    fn report_link_error(&self, update: &LinkUpdate, error: ShareError) {
+        match update.id.and_then(|id| self.photos.link(id)) {
+            Some(link) if is_only_pruning(update) => {
+                self.sharer.warn(ShareWarning::LinkListNotUpdated { link: link.number, reason: error.to_string() });
+            }
+            _ => {
+                let is_requested =
+                    update.is_named || update.changes_preview || update.added.iter().any(|copy| copy.input.is_some());
+                self.report_failure(None, error, is_requested);
+            }
         }
     }
+}
+
+/// Whether the update only removes copies, whose views are revoked already.
+fn is_only_pruning(update: &LinkUpdate) -> bool {
+    !update.is_named
+        && !update.changes_preview
+        && update.added.is_empty()
+        && update.steps.is_empty()
+        && update.new_expiry.is_none()
 }

@@ -1,33 +1,29 @@
 //! Shares images with users and through share links. The CLI and the gallery call [`UserSession::share`], and albums
 //! run the same steps through [`Sharer`].
 
-mod earlier_access;
-mod edited_file;
 mod error;
+mod execution;
 mod link;
 mod offer;
 mod outcome;
 mod request;
-pub(super) mod restored_access;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::ops::ControlFlow;
 use std::panic::resume_unwind;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
-use image_cloud_base::id::ImageId;
+use image_cloud_base::id::UserId;
 use image_cloud_base::protocol::user::User;
 use image_cloud_base::task::spawn_blocking;
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
-pub(super) use earlier_access::EarlierAccess;
-pub(super) use edited_file::{EditedFile, OtherFile};
 pub use error::ShareError;
-pub(super) use error::quote;
-pub(super) use link::LinkDraft;
-pub(super) use offer::{SealedImage, SealedImageIndex};
+pub(super) use execution::Execution;
 pub use outcome::{
     AlbumRemoval, LinkChange, SentOffer, ShareEvent, ShareEventFn, ShareFailure, ShareOutcome, ShareWarning,
     SharedImage, SharedLink,
@@ -36,12 +32,18 @@ pub use request::{ClusterStorage, ImageSource, LinkRecipient, ShareRequest, pars
 
 use super::batch::{BatchOutputs, run_in_order};
 use super::output_file::OverwritePolicy;
+use super::photos::plan::Command;
+use super::photos::{Detail, Photos};
 use super::{SharingError, UserSession};
+
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 impl UserSession {
     /// Shares images: creates the requested links, then encrypts each image locally and offers it to the recipients.
     /// If the request has only links, no encrypted file is written. An image that was shared before is reused.
-    /// If the share gives back access that the owner had taken away, [`ShareOutcome::warnings`] says so.
+    ///
+    /// A repeat adds no views. A photo that you took away from a recipient is [withheld](ShareWarning::Withheld), unless
+    /// [`ShareRequest::restore`] is set. Waits while another share or album edit of this user runs.
     ///
     /// An image that cannot be shared does not affect the others. It is listed in [`ShareOutcome::failures`].
     ///
@@ -58,19 +60,33 @@ impl UserSession {
         request: &ShareRequest,
         on_event: &ShareEventFn<'_>,
     ) -> Result<ShareOutcome, ShareError> {
-        let images: Vec<ImageSource> = ImageSource::distinct(images).into_iter().cloned().collect();
+        let images = ImageSource::distinct(images);
         let sharer = Sharer::new(self, request, on_event);
         let recipients = sharer.validate_recipients().await?;
-        let links = sharer.draft_links(images.len()).await?;
-
-        let catalog = self.identity.readable_catalog_entries();
-        let earlier = EarlierAccess::new(self, &catalog.readable, &request.limits);
-
-        let mut result = sharer.create_links(links, &images, &earlier).await;
-        let has_only_links = !request.links.is_empty() && recipients.is_empty();
-        if result.is_ok() && !has_only_links {
-            result = sharer.seal_and_offer(&images, &recipients, catalog, &earlier).await;
+        let _lock = sharer.wait_for_other_commands().await?;
+        let photos = Photos::open(self, &request.limits).await?;
+        photos.start_giving()?;
+        for link in &request.links {
+            sharer.new_link(link, photos.now()).await?.check_room(images.len())?;
+            photos.update(|world| world.add_links_named(&link.name));
         }
+
+        let users: Vec<(UserId, u64)> = recipients.iter().map(|(user, views)| (user.id, *views)).collect();
+        let mut execution = Execution::new(&sharer, &photos, recipients.into_iter().map(|(user, _)| user));
+        let share = async {
+            execution.read_inputs(&images, &BTreeSet::new()).await?;
+            if execution.inputs.is_empty() && !images.is_empty() {
+                return Ok(());
+            }
+            photos.observe(execution.inputs.iter().map(|input| &input.contents), Detail::Balances).await?;
+            photos.start_giving()?;
+            let expiry = request.expiry(photos.now());
+            let command = Command::Share { users: &users, links: &request.links, expiry, restores: request.restore };
+            let mut plan = photos.plan(&command, &execution.inputs);
+            execution.restrict(&mut plan).await?;
+            execution.give_all(&plan).await
+        };
+        let result = share.await;
         Ok(sharer.finish(result))
     }
 }
@@ -84,11 +100,6 @@ pub(super) struct Sharer<'a> {
     outputs: BatchOutputs,
     /// Images with the same output path take turns holding its lock.
     output_path_locks: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
-    /// The existing sealed (encrypted) files that have been matched to an input for reuse. Each is matched only once,
-    /// so that two identical inputs do not end up with the same sealed file.
-    claimed_for_reuse: Mutex<BTreeSet<ImageId>>,
-    /// The sealed image that was found at each path, so that a file is not read once per input with a similar name.
-    found_images: Mutex<BTreeMap<PathBuf, Option<ImageId>>>,
 }
 
 impl<'a> Sharer<'a> {
@@ -103,8 +114,20 @@ impl<'a> Sharer<'a> {
             outcome: Mutex::default(),
             outputs: BatchOutputs::new(current_directory, OverwritePolicy::Refuse, protected_inputs),
             output_path_locks: Mutex::default(),
-            claimed_for_reuse: Mutex::default(),
-            found_images: Mutex::default(),
+        }
+    }
+
+    /// Takes the lock that lets one share or album edit run at a time. Two of them could each give a photo's views.
+    pub async fn wait_for_other_commands(&self) -> Result<File, ShareError> {
+        let mut has_warned = false;
+        loop {
+            if let Some(lock) = self.session.identity.try_lock_albums()? {
+                return Ok(lock);
+            }
+            if !std::mem::replace(&mut has_warned, true) {
+                (self.on_event)(ShareEvent::Waiting);
+            }
+            tokio::time::sleep(LOCK_RETRY_DELAY).await;
         }
     }
 
@@ -173,7 +196,9 @@ impl<'a> Sharer<'a> {
 
     /// Reports a warning, unless it was reported before.
     pub fn warn(&self, warning: ShareWarning) {
-        if !self.outcome.lock().warnings.contains(&warning) {
+        // There can be one per input, and each is new.
+        let is_unique = matches!(warning, ShareWarning::SamePhoto { .. });
+        if is_unique || !self.outcome.lock().warnings.contains(&warning) {
             (self.on_event)(ShareEvent::Warning(&warning));
             self.outcome.lock().warnings.push(warning);
         }
@@ -209,11 +234,11 @@ impl<'a> Sharer<'a> {
     }
 
     /// Returns the outcome. If `result` is an error, the work stopped early.
-    pub fn finish(self, result: Result<(), ShareError>) -> ShareOutcome {
+    pub fn finish(&self, result: Result<(), ShareError>) -> ShareOutcome {
         if let Err(error) = result {
             self.fail(None, error);
         }
-        self.outcome.into_inner()
+        std::mem::take(&mut self.outcome.lock())
     }
 }
 
@@ -223,6 +248,6 @@ async fn blocking<R: Send + 'static>(work: impl FnOnce() -> R + Send + 'static) 
 }
 
 /// Whether the cluster rejected the request for a reason that a retry cannot change.
-fn is_rejection(error: &SharingError) -> bool {
+pub(super) fn is_rejection(error: &SharingError) -> bool {
     error.problem_code().is_some_and(|code| !code.is_retryable())
 }

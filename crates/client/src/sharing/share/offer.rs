@@ -1,78 +1,29 @@
-//! Seals (encrypts) images and offers them to users. An offer is a message in the recipient's inbox.
-//!
-//! The catalog is the local list of the user's sealed images. If it shows that an original was sealed before, the
-//! existing file is reused, and the recipients' quotas (their numbers of views) are set in the cluster.
+//! Carries out the deliveries of a plan: encrypts a copy if it is new, gives the views, and offers it to its users. An
+//! offer is a message in the recipient's inbox.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf, absolute};
 
-use bytes::Bytes;
 use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::inbox::InboxResponse;
-use image_cloud_base::protocol::sharing_api::OwnerDetails;
-use image_cloud_base::protocol::user::{UnixMillis, User};
-use image_cloud_base::time::{now, unix_millis};
-use image_cloud_image::{ImageFileFormat, detect_corruption};
-use parking_lot::Mutex;
-use tokio::sync::OnceCell;
+use image_cloud_base::protocol::inbox::InboxRequest;
+use image_cloud_base::protocol::rights::ViewBalance;
+use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_base::time::now;
+use image_cloud_image::detect_corruption;
 
-use super::earlier_access::EarlierAccess;
 use super::error::quote;
-use super::restored_access::{Holder, PhotoAccess, other_copy_warning};
-use super::{
-    ClusterStorage, ImageSource, SentOffer, ShareError, ShareWarning, SharedImage, Sharer, blocking, is_rejection,
-};
-use crate::keystore::{CatalogEntry, OriginalImageHash, Records};
-use crate::sharing::output_file::{OutputDestination, with_portable_name};
-use crate::sharing::{PreviewMetadata, SealedImageFile, ShareOptions, SharingError};
-
-/// The sealed files in the catalog, by the hash of their original. Share links' images are left out, because they have
-/// no local file.
-pub struct SealedImageIndex(BTreeMap<OriginalImageHash, Vec<CatalogEntry>>);
-
-impl SealedImageIndex {
-    pub fn new(catalog: impl IntoIterator<Item = CatalogEntry>) -> SealedImageIndex {
-        let mut index: BTreeMap<OriginalImageHash, Vec<CatalogEntry>> = BTreeMap::new();
-        for entry in catalog.into_iter().filter(|entry| entry.link.is_none()) {
-            if let Some(original) = entry.original.clone() {
-                index.entry(original).or_default().push(entry);
-            }
-        }
-        SealedImageIndex(index)
-    }
-
-    pub fn get(&self, original: &OriginalImageHash) -> &[CatalogEntry] {
-        self.0.get(original).map_or(&[], Vec::as_slice)
-    }
-}
-
-/// One of the user's sealed files. It is in the catalog.
-pub struct SealedImage {
-    pub file: SealedImageFile,
-    /// What the share reports about the image. Offers are added as they are sent.
-    pub report: SharedImage,
-    /// The name and, if requested and possible, the preview.
-    pub metadata: PreviewMetadata,
-}
-
-/// What the images of one share have in common.
-struct Offers<'a> {
-    images: &'a [ImageSource],
-    recipients: &'a [(User, u64)],
-    quotas: BTreeMap<UserId, u64>,
-    index: SealedImageIndex,
-    earlier: &'a EarlierAccess<'a>,
-    /// The existing files that have been used so far, even if a later step failed.
-    reused: Mutex<Vec<ImageId>>,
-    /// The files that the inputs of each name will reuse.
-    planned_reuse: BTreeMap<&'a str, OnceCell<BTreeSet<ImageId>>>,
-}
+use super::{ClusterStorage, Execution, ImageSource, SentOffer, ShareError, ShareWarning, SharedImage, blocking};
+use crate::keystore::CatalogEntry;
+use crate::sharing::output_file::OutputDestination;
+use crate::sharing::photos::entry::Entry;
+use crate::sharing::photos::plan::{Delivery, GiftUpdate, Target};
+use crate::sharing::photos::step::Step;
+use crate::sharing::photos::world::CopyState;
+use crate::sharing::{PreviewMetadata, SealedImageFile, ShareOptions, SharingError, UploadedBlob};
 
 impl SharedImage {
-    /// Describes an image that was already sealed and has no offers yet.
-    pub(crate) fn new(file: &SealedImageFile, input: String, path: PathBuf, expires: Option<UnixMillis>) -> Self {
-        let warning = has_passed(expires).then(|| ShareWarning::Expired { image: input.clone() });
+    /// Describes an image that was already encrypted and has no offers yet.
+    fn new(file: &SealedImageFile, input: String, path: PathBuf) -> SharedImage {
         SharedImage {
             image: file.image,
             input,
@@ -80,381 +31,222 @@ impl SharedImage {
             file_bytes: file.bytes.len(),
             encryption: None,
             offers: Vec::new(),
-            expires,
+            expires: None,
             is_stored: false,
-            warnings: Vec::from_iter(warning),
+            warnings: Vec::new(),
         }
     }
 }
 
-impl Sharer<'_> {
-    /// Gives every recipient their views of every image, and an offer.
-    pub(super) async fn seal_and_offer(
-        &self,
-        images: &[ImageSource],
-        recipients: &[(User, u64)],
-        catalog: Records<CatalogEntry>,
-        earlier: &EarlierAccess<'_>,
-    ) -> Result<(), ShareError> {
-        let index = SealedImageIndex::new(catalog.all()?);
-        let quotas: BTreeMap<UserId, u64> = recipients.iter().map(|(user, views)| (user.id, *views)).collect();
-        let planned_reuse = images.iter().map(|source| (source.name.as_str(), OnceCell::new())).collect();
-        let batch = Offers { images, recipients, quotas, index, earlier, reused: Mutex::default(), planned_reuse };
-        let share = async |source: &ImageSource| self.share_one(source, &batch).await;
-        let on_result = |source: &ImageSource, result: Result<SharedImage, ShareError>| match result {
-            Ok(report) => self.report_image(report),
-            Err(error) => self.fail(Some(source.label()), error),
-        };
-        let share_result = self.report_each(images, share, on_result).await;
-
-        // A reused image may be in an album. Record that it was also shared directly, even if the batch stopped early,
-        // so that a removal from the album does not revoke these views.
-        let names: Vec<&str> = recipients.iter().map(|(user, _)| user.name.as_str()).collect();
-        let record_result = self.session.identity.record_direct_shares(&batch.reused.into_inner(), &names);
-        share_result?;
-        Ok(record_result?)
+impl Execution<'_> {
+    /// Encrypts an input that an album needs a file of. It gets no views, so an interruption leaves no access behind.
+    pub async fn encrypt_for_album(&self, input: usize) -> Result<ImageId, ShareError> {
+        let (file, report) = self.encrypt(input, None, &[], None).await?;
+        self.just_encrypted.lock().insert(file.image, report);
+        Ok(file.image)
     }
 
-    async fn share_one(&self, source: &ImageSource, batch: &Offers<'_>) -> Result<SharedImage, ShareError> {
-        let Offers { recipients, quotas, index, earlier, reused, .. } = batch;
+    pub(super) async fn deliver(&self, delivery: &Delivery, known_blocks: usize) -> Result<SharedImage, ShareError> {
+        let (file, mut report) = match (delivery.target, delivery.input) {
+            (Target::New { expires }, Some(input)) => {
+                self.encrypt(input, expires, &delivery.gifts, delivery.until).await?
+            }
+            (Target::Existing(image), input) => {
+                let (file, path) = self.read_copy(image).await?;
+                let label = input.map_or_else(|| path.display().to_string(), |input| self.inputs[input].label.clone());
+                let report = self.just_encrypted.lock().get(&image).cloned();
+                let report = report.unwrap_or_else(|| SharedImage::new(&file, label, path));
+                (file, report)
+            }
+            (Target::New { .. }, None) => unreachable!("only an input can be encrypted"),
+        };
+        let image = file.image;
+        let result = self.give(delivery, &file, &mut report).await;
+        for gift in &delivery.gifts {
+            self.photos.yield_to_new_blocks(known_blocks, gift.gave.holder, &[image]).await?;
+        }
+        self.photos.read(|_, world| {
+            report.expires = world.state(image).and_then(|state| state.expires);
+            let mut users = delivery.gifts.iter().map(|gift| gift.gave.holder);
+            for offer in &mut report.offers {
+                let user = users.find(|user| self.users[user].name == offer.user);
+                offer.views = user.map_or(0, |user| world.permission((image, user)).left());
+            }
+        });
+        match result {
+            Ok(()) => Ok(report),
+            Err(error) if self.album.lock().is_some() => Err(error.into()),
+            Err(error) => Err(self.not_offered_error(report, &delivery.gifts, error)),
+        }
+    }
+
+    /// Encrypts an input and saves the file. The copy and the views in its header are recorded before the file appears.
+    async fn encrypt(
+        &self,
+        index: usize,
+        expires: Option<UnixMillis>,
+        gifts: &[GiftUpdate],
+        until: Option<UnixMillis>,
+    ) -> Result<(SealedImageFile, SharedImage), ShareError> {
+        let (source, input, photos) = (self.sources[index], &self.inputs[index], self.photos);
+        let request = self.sharer.request;
         // Images with the same output path are saved one at a time, so they are numbered in order.
-        let output_path_guard = self.lock_output_path(source).await;
-        let contents = source.read(&self.request.limits).await?;
-        // A new file grants its views as soon as it exists, so this lookup, which may fail, comes first.
-        let mut photo = earlier.of_original(&OriginalImageHash::from_bytes(&contents)).await?;
-        let mut sealed = self.seal_or_reuse(source, contents, quotas, index).await?;
-        drop(output_path_guard);
-
-        let is_reused = sealed.report.encryption.is_none();
-        if is_reused {
-            // The input may be the sealed file, whose hash is not that of the original.
-            photo = earlier.of_sealed(sealed.file.image).await?;
-        }
-        // Warn first, because the views may be set even if the share then fails or is interrupted.
-        for warning in self.warnings_for(&photo, &sealed.report, batch).await {
-            self.warn(warning.clone());
-            sealed.report.warnings.push(warning);
-        }
-        if is_reused {
-            reused.lock().push(sealed.file.image);
-            self.session.set_quotas(&sealed.file, quotas).await?;
-        }
-        match self.offer(&mut sealed, recipients).await {
-            Ok(()) => Ok(sealed.report),
-            Err(error) => Err(self.not_offered_error(sealed.report, recipients, error)),
-        }
-    }
-
-    /// Describes the access that sharing `image` gives back, and the access that outlasts its expiry.
-    async fn warnings_for(&self, photo: &PhotoAccess, image: &SharedImage, batch: &Offers<'_>) -> Vec<ShareWarning> {
-        let owner = self.session.identity.name();
-        let mut warnings = Vec::new();
-        for (user, views) in batch.recipients {
-            let restriction = photo.lifted_restriction(image.image, &Holder::User(user.id), &user.name);
-            if let Some(restriction) = restriction.filter(|_| *views > 0) {
-                warnings.push(restriction.user_warning(&user.name, image.image, &image.input, owner));
-            }
-            for copy in photo.copies_open_to(user).filter(|copy| *copy != image.image) {
-                if self.request.expires_in.is_some() && !self.reuses(copy, batch).await {
-                    warnings.push(other_copy_warning(&user.name, copy, &image.input, owner));
-                }
-            }
-        }
-        warnings
-    }
-
-    /// Whether the batch shares `copy` too, e.g. for an identical input. A failure only causes a needless warning.
-    async fn reuses(&self, copy: ImageId, batch: &Offers<'_>) -> bool {
-        let Ok(Some(entry)) = self.session.identity.catalog_entry(copy) else { return false };
-        let Some(planned) = batch.planned_reuse.get(entry.name.as_str()) else { return false };
-        let rehearse = async || {
-            let rehearsal = Sharer::new(self.session, self.request, &|_event| ());
-            let mut images = BTreeSet::new();
-            for source in batch.images.iter().filter(|source| source.name == entry.name) {
-                let Ok(contents) = source.read(&self.request.limits).await else { continue };
-                let candidates = batch.index.get(&OriginalImageHash::from_bytes(&contents));
-                let claim = rehearsal.claim_reusable_file(source, candidates, &batch.quotas).await;
-                images.extend(claim.ok().flatten().map(|(file, ..)| file.image));
-            }
-            images
-        };
-        planned.get_or_init(rehearse).await.contains(&copy)
-    }
-
-    /// Returns the sealed file for `source`. A new file has `quotas` in its header. For a reused file, the caller must
-    /// set them.
-    pub async fn seal_or_reuse(
-        &self,
-        source: &ImageSource,
-        contents: Bytes,
-        quotas: &BTreeMap<UserId, u64>,
-        index: &SealedImageIndex,
-    ) -> Result<SealedImage, ShareError> {
-        // The input may already be sealed. Parsing is slow, so try it only for the formats that sealed files can have.
-        if matches!(ImageFileFormat::detect(&contents), Some(ImageFileFormat::Png | ImageFileFormat::WebP))
-            && let Ok(file) = SealedImageFile::parse(contents.clone(), self.request.limits.clone())
-        {
-            return self.adopt_sealed_input(source, file).await;
-        }
-        let hash = OriginalImageHash::from_bytes(&contents);
-        let mut sealed = match self.claim_reusable_file(source, index.get(&hash), quotas).await? {
-            Some((file, path, expires)) => self.add_to_catalog(source, file, path, expires, Some(hash))?,
-            None => self.seal(source, &contents, quotas, hash).await?,
-        };
-        if let Some(kind) = self.request.preview {
-            let metadata = std::mem::take(&mut sealed.metadata);
-            let limits = self.request.limits.clone();
-            sealed.metadata = blocking(move || metadata.with_preview(&contents, kind, &limits)).await;
-        }
-        Ok(sealed)
-    }
-
-    async fn seal(
-        &self,
-        source: &ImageSource,
-        original: &Bytes,
-        quotas: &BTreeMap<UserId, u64>,
-        hash: OriginalImageHash,
-    ) -> Result<SealedImage, ShareError> {
-        let limits = &self.request.limits;
-        let expires = self.request.expiry();
+        let _output_path_guard = self.sharer.lock_output_path(source).await;
+        let original = self.read_original(index).await?;
+        let in_header = || gifts.iter().filter_map(|gift| Some((gift, gift.views_in_header?)));
+        let quotas: BTreeMap<UserId, u64> = in_header().map(|(gift, views)| (gift.gave.holder, views)).collect();
         let start = now();
-        let options = ShareOptions { expires, form: self.request.encoding, ..ShareOptions::default() };
-        let bytes = self.session.seal_locally((&source.name, original), quotas, &options, limits).await?;
-        let file = SealedImageFile::parse(bytes, limits.clone())?;
-        let path = self.save(source, &file)?;
-        let mut sealed = self.add_to_catalog(source, file, path, None, Some(hash))?;
+        let options = ShareOptions { expires, form: request.encoding, ..ShareOptions::default() };
+        let bytes = photos.session.seal_locally((&source.name, &original), &quotas, &options, &request.limits).await?;
+        let file = SealedImageFile::parse(bytes, request.limits.clone())?;
 
-        sealed.report.encryption = Some((original.len(), now().since(start)));
-        // Set this afterwards, because the warning about an expired image advises a renewal, which its header forbids.
-        sealed.report.expires = expires;
-        if let Some(damage) = detect_corruption(original) {
-            sealed.report.warnings.push(ShareWarning::Corrupt { image: source.label(), damage: damage.to_string() });
+        let entry =
+            CatalogEntry { original: Some(input.contents.clone()), ..file.to_catalog_entry(source.name.clone(), None) };
+        let rights = quotas.iter().map(|(user, views)| (*user, ViewBalance::with_views(*views))).collect();
+        photos.update(|world| {
+            world.catalog.insert(entry.clone());
+            world.states.insert(file.image, Some(CopyState { expires, rights, ..CopyState::default() }));
+        });
+        photos.run(&Vec::from_iter(until.map(|until| Step::ExpireBy(file.image, until))), None).await?;
+        let path = self.save(source, &file, entry, in_header().map(|(gift, _)| gift.entry(file.image)).collect())?;
+
+        let mut report = SharedImage::new(&file, input.label.clone(), path);
+        report.encryption = Some((original.len(), now().since(start)));
+        if let Some(damage) = detect_corruption(&original) {
+            report.warnings.push(ShareWarning::Corrupt { image: source.label(), damage: damage.to_string() });
         }
-        Ok(sealed)
+        Ok((file, report))
     }
 
-    /// Saves a sealed file and returns its path. This function is not async, so that Ctrl-C cannot cancel the share
-    /// between saving the file and adding it to the catalog.
-    fn save(&self, source: &ImageSource, file: &SealedImageFile) -> Result<PathBuf, ShareError> {
-        let written = match &source.destination {
-            OutputDestination::Numbered(path) => self.outputs.save(path, &file.bytes)?,
-            named => named.write(&file.bytes)?,
-        };
-        match written.file() {
-            Some(path) => Ok(path.to_owned()),
-            None => Ok(written.name().into()),
-        }
-    }
-
-    /// Accepts an input that is already sealed, if the user owns it.
-    async fn adopt_sealed_input(&self, source: &ImageSource, file: SealedImageFile) -> Result<SealedImage, ShareError> {
-        if self.request.expires_in.is_some() {
-            return Err(ShareError::ExpiryOfEncrypted { image: source.label() });
-        }
-        let (expires, _) = self.own_rights(&file).await?;
-        let entry = self.session.identity.catalog_entry(file.image)?;
-        // The image needs a file on disk: the input itself, an identical file from the catalog, or else a new one.
-        let path = if let Some(input_path) = source.path() {
-            input_path.to_owned()
-        } else if let Some(catalog_path) = entry.and_then(|entry| entry.file)
-            && fs::read(&catalog_path).is_ok_and(|contents| contents == file.bytes)
-        {
-            catalog_path
-        } else {
-            self.save(source, &file)?
-        };
-        self.add_to_catalog(source, file, path, expires, None)
-    }
-
-    /// Claims a usable file among `candidates`, the images sealed from the same original. Looks only where a new file
-    /// would be saved: under the default name, or under a numbered one.
-    async fn claim_reusable_file(
+    /// Records a copy, then saves its file, and returns the path.
+    pub(super) fn save(
         &self,
         source: &ImageSource,
-        candidates: &[CatalogEntry],
-        quotas: &BTreeMap<UserId, u64>,
-    ) -> Result<Option<(SealedImageFile, PathBuf, Option<UnixMillis>)>, ShareError> {
-        // Any other destination was named by the user, who expects a new file there.
-        let OutputDestination::Numbered(default_path) = &source.destination else { return Ok(None) };
-        if candidates.is_empty() {
+        file: &SealedImageFile,
+        entry: CatalogEntry,
+        gifts: Vec<Entry>,
+    ) -> Result<PathBuf, ShareError> {
+        let path_of = |destination: &OutputDestination| {
+            destination.file().map_or_else(|| destination.name().into(), Path::to_owned)
+        };
+        let record_and_write = |destination: &OutputDestination| -> Result<OutputDestination, ShareError> {
+            let writer = destination.open()?;
+            let entry = CatalogEntry { file: absolute(path_of(destination)).ok(), ..entry.clone() };
+            self.photos.record_copy(entry)?;
+            self.photos.log(gifts)?;
+            Ok(writer.publish_buffered(&file.bytes, destination)?)
+        };
+        let written = match &source.destination {
+            OutputDestination::Numbered(path) => self.sharer.outputs.save_with(path, record_and_write)?,
+            named => record_and_write(named)?,
+        };
+        self.photos.found_file(entry, path_of(&written))?;
+        Ok(path_of(&written))
+    }
+
+    /// Gives each user their views and an offer. One user's failure does not affect the others.
+    async fn give(
+        &self,
+        delivery: &Delivery,
+        file: &SealedImageFile,
+        report: &mut SharedImage,
+    ) -> Result<(), SharingError> {
+        let metadata = self.preview_metadata(delivery.input, file.image).await?;
+        if delivery.gifts.is_empty() {
+            return Ok(());
+        }
+        self.photos.run(&Vec::from_iter(delivery.until.map(|until| Step::ExpireBy(file.image, until))), None).await?;
+        let blob = self.upload(file, &metadata, report).await?;
+        report.is_stored = blob.is_some();
+        let mut result = Ok(());
+        for gift in &delivery.gifts {
+            let user = &self.users[&gift.gave.holder];
+            report.warnings.extend(ShareWarning::for_recipient(user));
+            match self.give_to_user(gift, file, blob.as_ref()).await {
+                Ok(number) => report.offers.push(SentOffer { user: user.name.clone(), views: 0, number }),
+                Err(error) => result = result.and(Err(error)),
+            }
+        }
+        result
+    }
+
+    /// Returns the number of the offer.
+    async fn give_to_user(
+        &self,
+        gift: &GiftUpdate,
+        file: &SealedImageFile,
+        blob: Option<&UploadedBlob>,
+    ) -> Result<Option<u64>, SharingError> {
+        let session = self.photos.session;
+        let user = &self.users[&gift.gave.holder];
+        let (before, after) = gift.steps(file.image);
+        self.photos.run(&before, None).await?;
+        let number = session.offer_with_blob(file, user, blob).await?.number;
+        self.photos.run(&after, None).await?;
+        // If a lost offer was still open, the new one has got the same number.
+        let lost = self.lost_offers.get(&(file.image, user.id)).into_iter().flatten();
+        for &lost_number in lost.filter(|lost_number| Some(**lost_number) != number) {
+            session.send_inbox_request(&InboxRequest::Close { number: lost_number }).await?;
+        }
+        if let Some(album) = &mut *self.album.lock() {
+            album.state.pending_offers.remove(&(user.name.clone(), file.image));
+        }
+        Ok(number)
+    }
+
+    async fn upload(
+        &self,
+        file: &SealedImageFile,
+        metadata: &PreviewMetadata,
+        report: &mut SharedImage,
+    ) -> Result<Option<UploadedBlob>, SharingError> {
+        let storage = self.sharer.request.storage;
+        if storage == ClusterStorage::Off {
             return Ok(None);
         }
-        for path in reusable_paths(default_path, &source.name, candidates) {
-            let Some(file) = self.read_sealed(&path).await else { continue };
-            let is_candidate = candidates.iter().any(|entry| entry.image == file.image);
-            if !is_candidate {
-                continue;
+        match self.photos.session.upload_blob(file, metadata).await {
+            Err(error) if storage == ClusterStorage::Preferred => {
+                report
+                    .warnings
+                    .push(ShareWarning::NotStored { image: report.input.clone(), reason: error.to_string() });
+                Ok(None)
             }
-            // Two inputs with identical contents must not reuse the same sealed file.
-            let is_first_claim = self.claimed_for_reuse.lock().insert(file.image);
-            if !is_first_claim {
-                continue;
-            }
-            let (expires, OwnerDetails { terms, .. }) = match self.own_rights(&file).await {
-                Ok(found) => found,
-                // The cluster no longer accepts this file, e.g. because its key was retired.
-                Err(error) if is_rejection(&error) => continue,
-                Err(error) => return Err(error.into()),
-            };
-            let names_all = quotas.keys().all(|user| terms.rights.contains_key(user));
-            let is_repeat = names_all && expires == terms.expires && self.request.is_close_to_expiry(expires);
-            if !has_passed(expires) && (self.request.expires_in.is_none() || is_repeat) {
-                return Ok(Some((file, path, expires)));
-            }
+            result => result,
         }
-        Ok(None)
     }
 
-    /// Reads a sealed file. Returns `None` if there is none at `path`.
-    pub async fn read_sealed(&self, path: &Path) -> Option<SealedImageFile> {
-        let limits = &self.request.limits;
-        if !path.is_file() {
-            return None;
+    /// Returns what recipients see before they open the image. An album keeps its previews for later recipients.
+    async fn preview_metadata(&self, input: Option<usize>, image: ImageId) -> Result<PreviewMetadata, SharingError> {
+        let identity = &self.photos.session.identity;
+        let album = self.album.lock().as_ref().map(|record| record.album.name.clone());
+        let cached =
+            album.as_ref().and_then(|_| identity.preview_metadata(image)).filter(|cached| cached.album == album);
+        let name = Some(self.photos.read(|_, world| world.catalog.name(image)));
+        let metadata = PreviewMetadata { name, album, preview: cached.and_then(|cached| cached.preview) };
+        let input = input.filter(|input| self.inputs[*input].encrypted.is_none() && metadata.preview.is_none());
+        let Some((kind, input)) = self.sharer.request.preview.zip(input) else { return Ok(metadata) };
+        let Ok(original) = self.read_original(input).await else { return Ok(metadata) };
+        let limits = self.sharer.request.limits.clone();
+        let metadata = blocking(move || metadata.with_preview(&original, kind, &limits)).await;
+        if metadata.album.is_some() && metadata.preview.is_some() {
+            identity.save_preview_metadata(image, &metadata)?;
         }
-        let bytes = ImageSource::file(path).read(limits).await.ok()?;
-        SealedImageFile::parse(bytes, limits.clone()).ok()
-    }
-
-    /// Whether the file at `path` is `image`, which must have been sealed before this command.
-    pub async fn file_holds_image(&self, path: &Path, image: ImageId) -> bool {
-        if let Some(found) = self.found_images.lock().get(path) {
-            return *found == Some(image);
-        }
-        let found = self.read_sealed(path).await.map(|file| file.image);
-        self.found_images.lock().insert(path.to_owned(), found);
-        found == Some(image)
-    }
-
-    /// Returns an image's current expiry and permissions. Fails if the user does not own the image.
-    pub async fn own_rights(&self, file: &SealedImageFile) -> Result<(Option<UnixMillis>, OwnerDetails), SharingError> {
-        let info = self.session.current_rights(file).await?;
-        Ok((info.expires, info.owned.ok_or(SharingError::NotTheOwner)?))
-    }
-
-    /// Records the file's current path, from which `client serve` serves it. A known image keeps its name.
-    fn add_to_catalog(
-        &self,
-        source: &ImageSource,
-        file: SealedImageFile,
-        path: PathBuf,
-        expires: Option<UnixMillis>,
-        original: Option<OriginalImageHash>,
-    ) -> Result<SealedImage, ShareError> {
-        let identity = &self.session.identity;
-        let name = match identity.catalog_entry(file.image)? {
-            Some(known) => known.name,
-            None => source.name.clone(),
-        };
-        let entry = file.to_catalog_entry(name.clone(), absolute(&path).ok());
-        identity.save_catalog_entry(&CatalogEntry { original, ..entry })?;
-        let report = SharedImage::new(&file, source.label(), path, expires);
-        Ok(SealedImage { file, report, metadata: PreviewMetadata { name: Some(name), ..PreviewMetadata::default() } })
-    }
-
-    /// Uploads the image and offers it to the recipients in order. Each offer is added to `sealed.report`, even if
-    /// another one fails.
-    pub async fn offer(&self, sealed: &mut SealedImage, recipients: &[(User, u64)]) -> Result<(), SharingError> {
-        let SealedImage { file, report, metadata } = sealed;
-        let storage = self.request.storage;
-        let mut blob = None;
-        if storage != ClusterStorage::Off && !recipients.is_empty() {
-            match self.session.upload_blob(file, metadata).await {
-                Ok(uploaded) => blob = uploaded,
-                Err(error) if storage == ClusterStorage::Preferred => {
-                    let warning = ShareWarning::NotStored { image: report.input.clone(), reason: error.to_string() };
-                    report.warnings.push(warning);
-                }
-                Err(error) => return Err(error),
-            }
-        }
-        report.is_stored = blob.is_some();
-
-        let mut first_error = None;
-        for (user, views) in recipients {
-            report.warnings.extend(ShareWarning::for_recipient(user));
-            match self.session.offer_with_blob(file, user, blob.as_ref()).await {
-                Ok(InboxResponse { number, .. }) => {
-                    report.offers.push(SentOffer { user: user.name.clone(), views: *views, number });
-                }
-                Err(error) => {
-                    first_error.get_or_insert(error);
-                }
-            }
-        }
-        match first_error {
-            Some(error) => Err(error),
-            None => Ok(()),
-        }
+        Ok(metadata)
     }
 
     /// Wraps `error` with the command that offers the image to the remaining recipients.
-    fn not_offered_error(&self, report: SharedImage, recipients: &[(User, u64)], error: SharingError) -> ShareError {
+    fn not_offered_error(&self, report: SharedImage, gifts: &[GiftUpdate], error: SharingError) -> ShareError {
         let mut remaining = Vec::new();
-        for (user, views) in recipients {
-            let has_offer = report.offers.iter().any(|offer| offer.user == user.name);
-            if !has_offer {
-                remaining.push(format!("{}={views}", user.name));
+        for gift in gifts {
+            let name = &self.users[&gift.gave.holder].name;
+            if !report.offers.iter().any(|offer| offer.user == *name) {
+                remaining.push(format!("{name}={}", gift.gave.number.unwrap_or_default()));
             }
         }
         let file = quote(&report.file.to_string_lossy());
         let to = quote(&remaining.join(","));
-        let user = quote(self.session.identity.name());
+        let user = quote(self.photos.session.identity.name());
         let retry = format!("client share {file} --to {to} --user {user}");
         ShareError::NotOffered { file: report.file, retry, source: Box::new(error) }
-    }
-}
-
-fn has_passed(expires: Option<UnixMillis>) -> bool {
-    expires.is_some_and(|expires| expires.0 <= unix_millis())
-}
-
-/// Returns the paths at which to look for an earlier sealed file: `default_path`, followed by its variants
-/// (e.g. `locked_cat-2.png`) that `candidates` record for an original named `original_name`.
-fn reusable_paths(default_path: &Path, original_name: &str, candidates: &[CatalogEntry]) -> Vec<PathBuf> {
-    let numbered_prefix = format!("{}-", default_path.file_stem().unwrap_or_default().display());
-    let is_variant = |name: &str| {
-        let name = with_portable_name(Path::new(name));
-        default_path.ends_with(&name) || name.to_string_lossy().starts_with(&numbered_prefix)
-    };
-    // The folder may have been moved, so use only the file name of each recorded path.
-    let mut names: Vec<&str> = candidates
-        .iter()
-        .filter(|entry| entry.name == original_name)
-        .filter_map(|entry| entry.file.as_ref()?.file_name()?.to_str())
-        .filter(|name| is_variant(name))
-        .collect();
-    // Shorter names come first, so that `-2` precedes `-10`.
-    names.sort_by_key(|name| (name.len(), *name));
-
-    let mut paths = vec![default_path.to_owned()];
-    paths.extend(names.iter().map(|name| default_path.with_file_name(name)));
-    paths.dedup();
-    paths
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn earlier_files_of_the_same_name_are_tried_in_numeric_order_in_the_current_folder() {
-        let entry = |name: &str, file: &str| CatalogEntry {
-            image: ImageId([1; 32]),
-            name: name.to_owned(),
-            file: Some(Path::new("old").join(file)),
-            header: String::new(),
-            original: None,
-            link: None,
-        };
-        let candidates = [
-            entry("a.jpg", "locked_a-10.png"),
-            entry("a.jpg", "locked_a-2.png"),
-            entry("a.png", "locked_a-3.png"),
-            entry("a.jpg", "locked_ab.png"),
-            entry("a.jpg", "locked_a.png"),
-        ];
-        let expected = ["locked_a.png", "locked_a-2.png", "locked_a-10.png"].map(|name| Path::new("new").join(name));
-        assert_eq!(reusable_paths(&expected[0], "a.jpg", &candidates), expected);
     }
 }

@@ -1,5 +1,6 @@
 //! The results, warnings and failures of a share or an album edit.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,8 +11,8 @@ use image_cloud_base::time::format_local;
 use image_cloud_base::units::format::pluralize;
 
 use super::ShareError;
-use super::error::quote;
 use crate::sharing::LinkImageWarning;
+use crate::sharing::photos::WithheldImage;
 
 /// What a share or an album edit did. It did everything that was requested only if `failures` is empty.
 #[derive(Debug, Default)]
@@ -50,6 +51,7 @@ pub struct SharedImage {
 #[non_exhaustive]
 pub struct SentOffer {
     pub user: String,
+    /// The views that the user has left.
     pub views: u64,
     /// The offer's number in the inbox.
     pub number: Option<u64>,
@@ -78,11 +80,11 @@ pub struct SharedLink {
 #[non_exhaustive]
 pub enum LinkChange {
     Created,
-    /// The link's views were reset. If the request has an expiry, that was applied too.
+    /// The link's views were reset, or got a new number. If the request has an expiry, that was applied too.
     Reset,
     /// These images of the album were added.
     Extended(Vec<ImageId>),
-    /// Only the link's expiry was changed.
+    /// The link keeps its views. If the request has an expiry, that was applied.
     Renewed,
 }
 
@@ -128,8 +130,6 @@ pub enum ShareWarning {
     KeysReset { user: String, at: UnixMillis },
     /// The original is damaged, and was encrypted as is.
     Corrupt { image: String, damage: String },
-    /// The permissions of an encrypted image have expired, so its recipients cannot open it.
-    Expired { image: String },
     /// The upload failed, so the image is offered from this machine.
     NotStored { image: String, reason: String },
     /// A link serves an image with its location data, or in a format that some browsers cannot display.
@@ -140,25 +140,16 @@ pub enum ShareWarning {
     LinkListOutdated { link: u64 },
     /// A recipient keeps the images that were also shared with them outside the album.
     DirectShareKept { user: String, images: usize },
-    /// A removal from an album also revoked any access that `user` had directly or through other albums, because a
-    /// local record of those shares is unreadable. `images` lists the names of the affected images.
-    OtherSharesRevoked { user: String, images: String },
     /// Work left over from an earlier album edit failed again.
     AlbumIncomplete { reason: String },
     /// The cluster differed from the album before the edit, e.g. after a restore.
     AlbumDiffered { difference: String },
-    /// The owner had revoked access to some images, and the album edit did not restore it.
-    StillRevoked { reason: String },
-    /// An album's image expires at `at`, but its new version or its copy for a link does not inherit that expiry.
-    ExpiryNotInherited { image: String, at: UnixMillis },
     /// Removed images no longer open, but the link's image list still has their names.
     LinkListNotUpdated { link: u64, reason: String },
-    /// A share gave back access that the owner had taken away. `message` includes the command that undoes it.
-    AccessRestored { message: String },
-    /// A recipient can open another copy of a photo that was shared with an expiry. `message` says how to revoke it.
-    OtherCopyOpen { message: String },
-    /// An album edit skipped or removed a duplicate, or may have added an edit of another image.
-    AlbumDuplicate { message: String },
+    /// These images were not given, because you had taken them away.
+    Withheld(Vec<WithheldImage>),
+    /// An input was skipped, because it is a duplicate or an earlier version of the input `same_as`.
+    SamePhoto { image: String, same_as: String },
 }
 
 impl ShareWarning {
@@ -183,12 +174,6 @@ impl fmt::Display for ShareWarning {
                 let (failure, hints) = damage.split_at(hints_start);
                 write!(formatter, "{image}: {failure}; the image was encrypted as is{hints}")
             }
-            ShareWarning::Expired { image } => write!(
-                formatter,
-                "recipients cannot open {image} because its permissions have expired; hint: run `client expire {} \
-                 --never`, or set a new expiry with --in",
-                quote(image)
-            ),
             ShareWarning::NotStored { image, reason } => write!(
                 formatter,
                 "recipients can download {image} only while `client serve` is running, because the cluster did not \
@@ -206,27 +191,23 @@ impl fmt::Display for ShareWarning {
                  revoke those views",
                 pluralize(*images as u64, "image", "images")
             ),
-            ShareWarning::OtherSharesRevoked { user, images } => write!(
-                formatter,
-                "a record is unreadable, so {user} loses access to {images} even if you also shared directly or through \
-                 another album; hint: to restore such a share, run `client share IMAGE --to {user}=VIEWS`"
-            ),
             ShareWarning::AlbumIncomplete { reason } => {
                 write!(formatter, "an earlier edit of this album is still incomplete: {reason}")
             }
             ShareWarning::AlbumDiffered { difference } => {
                 write!(formatter, "updating the album because {difference}")
             }
-            ShareWarning::ExpiryNotInherited { image, at } => write!(
-                formatter,
-                "a new copy of {image} does not inherit the expiry of {}; hint: run `client expire {} --in TIME`",
-                format_local(at.0),
-                quote(image)
-            ),
-            ShareWarning::StillRevoked { reason } => formatter.write_str(reason),
-            ShareWarning::AccessRestored { message }
-            | ShareWarning::OtherCopyOpen { message }
-            | ShareWarning::AlbumDuplicate { message } => formatter.write_str(message),
+            ShareWarning::Withheld(images) => {
+                let inputs: BTreeSet<&String> = images.iter().map(|image| &image.input).collect();
+                write!(
+                    formatter,
+                    "withheld {} that you had taken away",
+                    pluralize(inputs.len() as u64, "image", "images")
+                )
+            }
+            ShareWarning::SamePhoto { image, same_as } => {
+                write!(formatter, "skipped {image}: it is the same photo as {same_as}")
+            }
             ShareWarning::LinkListNotUpdated { link, reason } => {
                 write!(formatter, "removed images no longer open, but link {link} still has their names: {reason}")
             }
@@ -243,6 +224,8 @@ pub enum ShareEvent<'a> {
         done: usize,
         total: usize,
     },
+    /// Another share or album edit of this user has to finish first.
+    Waiting,
     Warning(&'a ShareWarning),
     Image(&'a SharedImage),
     Link(&'a SharedLink),
@@ -269,11 +252,6 @@ mod tests {
                 "a.png: truncated; the image was encrypted as is; hint: copy it",
             ),
             (ShareWarning::NotStored { image: "a.png".into(), reason: "full".into() }, "download a.png only"),
-            (ShareWarning::OtherSharesRevoked { user: "bob".into(), images: "a.png".into() }, "--to bob=VIEWS"),
-            (
-                ShareWarning::ExpiryNotInherited { image: "a.png".into(), at: UnixMillis(1_800_000_000_000) },
-                "`client expire a.png --in TIME`",
-            ),
             (ShareWarning::LinkListNotUpdated { link: 7, reason: "full".into() }, "link 7 still has their names: full"),
         ];
         for (warning, expected) in cases {

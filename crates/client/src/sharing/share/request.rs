@@ -13,7 +13,6 @@ use image_cloud_base::protocol::job::SealedImageEncoding;
 use image_cloud_base::protocol::rights::MAX_VIEWS;
 use image_cloud_base::protocol::share_links::MAX_LINK_TTL_MS;
 use image_cloud_base::protocol::user::{MAX_SIGNATURE_SKEW_MS, UnixMillis};
-use image_cloud_base::time::unix_millis;
 use image_cloud_base::units::parse::integer_parser;
 use image_cloud_image::seal::sanitize_name;
 use image_cloud_image::{ImageSizeLimits, PreviewKind, has_sealed_prefix};
@@ -21,7 +20,8 @@ use image_cloud_image::{ImageSizeLimits, PreviewKind, has_sealed_prefix};
 use super::{ShareError, blocking};
 use crate::sharing::batch::read_prefix;
 use crate::sharing::output_file::{OutputDestination, default_sealed_name};
-use crate::sharing::{MAX_NAME_CHARS, ShareLinkImageCopy};
+use crate::sharing::photos::plan::Expiry;
+use crate::sharing::{MAX_NAME_CHARS, ShareLinkImageCopy, time_after};
 
 /// The default lifetime of a share link, the same as that of an offer.
 const DEFAULT_LINK_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -42,6 +42,8 @@ pub struct ShareRequest {
     pub title: Option<String>,
     /// Whether links serve the original files, including their location data, instead of resized copies.
     pub send_originals: bool,
+    /// Whether to give back the photos that you took away from these recipients.
+    pub restore: bool,
     pub storage: ClusterStorage,
     /// The encoding of the encrypted files.
     pub encoding: SealedImageEncoding,
@@ -49,34 +51,22 @@ pub struct ShareRequest {
 }
 
 impl ShareRequest {
-    /// Returns the requested expiry of users' permissions, counted from now.
-    pub(super) fn expiry(&self) -> Option<UnixMillis> {
-        self.expires_in.map(|delay| UnixMillis(unix_millis().saturating_add(millis(delay))))
+    /// Returns the requested expiry of users' permissions. `now` is the cluster's time.
+    pub(super) fn expiry(&self, now: UnixMillis) -> Option<Expiry> {
+        let at = time_after(now, self.expires_in?);
+        Some(Expiry { at, lifetime_ms: at.0 - now.0 })
     }
 
-    /// Whether `expires` is as requested, or at most a tenth sooner. A week's share can thus be resumed for 17 hours.
-    pub(super) fn is_close_to_expiry(&self, expires: Option<UnixMillis>) -> bool {
-        let shortfall_ms = self.expiry().zip(expires).and_then(|(requested, actual)| requested.0.checked_sub(actual.0));
-        shortfall_ms.zip(self.expires_in).is_some_and(|(shortfall_ms, delay)| shortfall_ms <= millis(delay) / 10)
-    }
-
-    /// Returns the expiry of a link that is created now.
-    pub(in crate::sharing) fn link_expiry(&self, cluster_time: UnixMillis) -> UnixMillis {
-        let ttl_ms = millis(self.expires_in.unwrap_or(DEFAULT_LINK_TTL));
-        let requested_expiry = unix_millis().saturating_add(ttl_ms);
-        if ttl_ms > MAX_LINK_TTL_MS {
+    /// Returns the expiry of a link that is created at the cluster's time `now`.
+    pub(in crate::sharing) fn link_expiry(&self, now: UnixMillis) -> UnixMillis {
+        let requested = time_after(now, self.expires_in.unwrap_or(DEFAULT_LINK_TTL));
+        if requested.0 - now.0 > MAX_LINK_TTL_MS {
             // Leave an excessive lifetime as it is, so that creating the link fails instead of silently shortening it.
-            return UnixMillis(requested_expiry);
+            return requested;
         }
-        // The cluster checks the lifetime against its own clock. Keep a margin, so that clock skew cannot push a valid
-        // lifetime over the maximum.
-        let latest_safe_expiry = cluster_time.0.saturating_add(MAX_LINK_TTL_MS - MAX_SIGNATURE_SKEW_MS);
-        UnixMillis(requested_expiry.min(latest_safe_expiry))
+        // Another node checks the lifetime. Keep a margin, so that its clock cannot push a valid one over the maximum.
+        requested.min(UnixMillis(now.0 + MAX_LINK_TTL_MS - MAX_SIGNATURE_SKEW_MS))
     }
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Whether the cluster stores offered images, so that recipients can fetch them while the owner is offline.

@@ -11,6 +11,7 @@ mod previews;
 mod received_images;
 mod seal;
 mod share_links;
+mod withheld;
 
 use std::collections::BTreeMap;
 use std::fmt::{Debug, Display};
@@ -34,6 +35,7 @@ use super::WebPageServer;
 use crate::SealedImageFile;
 use crate::p2p::{self, IncomingOffer};
 use crate::sharing::batch::{BatchError, PlannedImage, read_intact};
+use crate::sharing::photos::Photos;
 use crate::sharing::{DecryptedInboxItem, UserSession};
 
 /// The shared state of one user's gallery.
@@ -194,7 +196,17 @@ async fn list_inbox(gallery: Data<GalleryAppState>) -> JsonResult<GalleryInboxRe
 
 /// Responds to a request or an offer.
 async fn respond(gallery: Data<GalleryAppState>, Json(request): Json<InboxRequest>) -> JsonResult<InboxResponse> {
-    gallery.session.send_inbox_request(&request).await.map(Json).map_err(api_error)
+    let session = &gallery.session;
+    let InboxRequest::Approve { number, views } = request else {
+        return session.send_inbox_request(&request).await.map(Json).map_err(api_error);
+    };
+    let item = session.inbox_item(number).await.map_err(api_error)?.letter;
+    let mut photos = Photos::open(session, &gallery.limits).await.map_err(api_error)?;
+    let restores = false;
+    match photos.approve(&item, views, restores).await.map_err(api_error)? {
+        Ok(response) => Ok(Json(response)),
+        Err(image) => Err(api_error(withheld::describe_withheld(&[image]).unwrap_or_default())),
+    }
 }
 
 #[derive(Deserialize)]

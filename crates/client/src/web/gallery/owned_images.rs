@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use actix_web::Error;
 use actix_web::web::{Data, Json, Query};
 use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::rights::{ImageRightsAction, ViewBalance};
@@ -16,11 +17,13 @@ use image_cloud_base::protocol::sharing_api::OwnedImage;
 use image_cloud_base::protocol::user::UnixMillis;
 use serde::{Deserialize, Serialize};
 
+use super::withheld::{describe_withheld, list_briefly};
 use super::{GalleryAppState, JsonResult, api_error, display_name, modified_at};
 use crate::api::new_request_id;
 use crate::keystore::{CatalogEntry, OriginalImageHash};
 use crate::sharing::albums::Album;
 use crate::sharing::closed_links::{ClosedLinks, closed_links};
+use crate::sharing::photos::{AppliedChange, PermissionChange, PermissionChanges};
 use crate::sharing::{DecryptedShareLink, SharingError, UserNames};
 
 /// The number of recent audit entries searched for views.
@@ -253,36 +256,61 @@ pub struct ImageRecipientUrlQuery {
     recipient: UserId,
 }
 
-/// Revokes a recipient's remaining views of an image. A share link that contains only this image is closed.
+/// Takes a photo from a recipient, and returns a note about the related photos that closed too. A share link that
+/// contains only this image is withdrawn.
 pub async fn revoke_views(
     gallery: Data<GalleryAppState>,
     Query(ImageRecipientUrlQuery { image, recipient }): Query<ImageRecipientUrlQuery>,
-) -> JsonResult<()> {
+) -> JsonResult<Option<String>> {
     let session = &gallery.session;
-    let links = gallery.session.share_links_if_supported().await.map_err(api_error)?;
+    let changes =
+        change_permission(&gallery, image, PermissionChange::Revoke { grantee: recipient.to_string() }).await?;
+    let links = session.share_links_if_supported().await.map_err(api_error)?;
     let has_only_this_image = |link: &DecryptedShareLink| link.rights.len() == 1 && link.rights.contains_key(&image);
-    let link_to_close = links.iter().find(|link| link.id == recipient && has_only_this_image(link));
-    if let Some(link) = link_to_close {
+    if let Some(link) = links.iter().find(|link| link.id == recipient && has_only_this_image(link)) {
         session.withdraw_share_link(link).await.map_err(api_error)?;
-        return Ok(Json(()));
     }
-    let revoke = ImageRightsAction::Revoke { user: recipient };
-    let result = match gallery.load_header(image).await {
-        Ok(header) => session.act(&header, revoke, new_request_id()).await,
-        // Revoking must work even if this machine has no copy of the image.
-        Err(_) => session.act_by_id(image, revoke, new_request_id(), &gallery.limits).await,
-    };
-    result.map(|_| Json(())).map_err(api_error)
+    let related = changes.iter().filter(|change| change.is_related && change.views_before > 0);
+    let names = Vec::from_iter(related.map(|change| change.name.clone()));
+    let note = format!(
+        "Also closed, because it may be the same photo: {}. To undo that, use +1 view there.",
+        list_briefly(&names)
+    );
+    Ok(Json((!names.is_empty()).then_some(note)))
 }
 
-/// Grants a recipient one more view.
+/// Grants a recipient one more view, even of a photo that was taken away.
 pub async fn grant_view(
     gallery: Data<GalleryAppState>,
     Query(ImageRecipientUrlQuery { image, recipient }): Query<ImageRecipientUrlQuery>,
-) -> JsonResult<()> {
-    let header = gallery.load_header(image).await?;
-    let grant = ImageRightsAction::Grant { user: recipient, views: 1 };
-    gallery.session.act(&header, grant, new_request_id()).await.map(|_| Json(())).map_err(api_error)
+) -> JsonResult<Option<String>> {
+    let changes =
+        change_permission(&gallery, image, PermissionChange::Grant { grantee: recipient.to_string(), views: 1 })
+            .await?;
+    if changes.is_empty() {
+        return Err(api_error("this share link no longer has the image; hint: reload the page"));
+    }
+    Ok(Json(None))
+}
+
+async fn change_permission(
+    gallery: &Data<GalleryAppState>,
+    image: ImageId,
+    change: PermissionChange,
+) -> Result<Vec<AppliedChange>, Error> {
+    // This must work even if this machine has no copy of the image.
+    let header = gallery.load_header(image).await.ok();
+    let planning = PermissionChanges::of_image(&gallery.session, &gallery.limits, (image, header.as_ref()), change);
+    let changes = planning.await.map_err(api_error)?;
+    if let Some(text) = describe_withheld(changes.withheld()) {
+        return Err(api_error(text));
+    }
+    let mut results = Vec::new();
+    for index in 0..changes.count() {
+        results.push(changes.apply(index, new_request_id()).await);
+    }
+    let applied = results.into_iter().filter_map(Result::transpose).collect::<Result<_, _>>().map_err(api_error)?;
+    changes.photos.take_damage().map_or(Ok(applied), |error| Err(api_error(error)))
 }
 
 #[cfg(test)]

@@ -8,7 +8,9 @@ use image_cloud_base::protocol::sharing_api::parse_rights;
 use image_cloud_image::{PreviewKind, has_sealed_prefix};
 use serde::{Deserialize, Serialize};
 
+use super::withheld::describe_warnings;
 use super::{GalleryAppState, JsonResult, api_error, display_name};
+use crate::sharing::ShareWarning;
 use crate::sharing::{ClusterStorage, ImageSource, ShareError, ShareRequest};
 
 #[derive(Deserialize)]
@@ -58,14 +60,14 @@ pub async fn seal_and_offer(
     let images = [ImageSource::bytes(&query.name, upload, directory)];
     let mut outcome = gallery.session.share(&images, &request).await.map_err(api_error)?;
 
-    let warnings = outcome.warnings.iter().map(ToString::to_string).collect();
+    let warnings = describe_warnings(&outcome);
     let mut response = GallerySealResponse { warnings, ..GallerySealResponse::default() };
     // The request had one image, so `pop` yields that image's result, or its failure below.
     if let Some(shared) = outcome.images.pop() {
         response.file = display_name(&shared.file);
         response.image = Some(shared.image);
         response.already_encrypted = shared.encryption.is_none();
-        response.is_offered = true;
+        response.is_offered = !outcome.warnings.iter().any(|warning| matches!(warning, ShareWarning::Withheld(_)));
     }
     match outcome.failures.pop().map(|failure| failure.error) {
         // The encrypted file was saved, so report it, with the failed offer as a warning.
@@ -73,11 +75,8 @@ pub async fn seal_and_offer(
             response.file = display_name(&file);
             response.warnings.push(format!("the offer failed ({source}); hint: to retry, drop the image here again"));
         }
-        // Access may have been restored before the failure, so the error includes the warnings.
-        Some(error) => {
-            response.warnings.insert(0, error.to_string());
-            return Err(api_error(response.warnings.join("; ")));
-        }
+        Some(ShareError::AllWithheld) => return Err(api_error(response.warnings.join("; "))),
+        Some(error) => return Err(api_error(error)),
         None => {}
     }
     if !response.warnings.is_empty() {

@@ -14,6 +14,7 @@ use image_cloud_image::{PreviewKind, has_sealed_prefix};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use super::withheld::describe_warnings;
 use super::{GalleryAppState, JsonResult, api_error};
 use crate::sharing::{ImageSource, LinkRecipient, ShareError, ShareLinkImageCopy, ShareRequest, parse_display_name};
 
@@ -159,8 +160,12 @@ pub async fn create_link(
     };
 
     let mut outcome = gallery.session.share(&images, &share_request).await.map_err(api_error)?;
+    let warnings = describe_warnings(&outcome);
     let Some(link) = outcome.links.pop() else {
-        let reason = outcome.failures.last().map(ToString::to_string).unwrap_or_default();
+        let reason = match outcome.failures.last() {
+            Some(failure) if !matches!(failure.error, ShareError::AllWithheld) => failure.to_string(),
+            _ => warnings.join("; "),
+        };
         return Err(api_error(reason));
     };
     gallery.staged_images.remove(&copy_numbers);
@@ -175,7 +180,7 @@ pub async fn create_link(
         url: link.url,
         is_public: link.is_public,
         image_count: link.image_count,
-        warnings: outcome.warnings.iter().map(ToString::to_string).collect(),
+        warnings,
         failures,
     }))
 }

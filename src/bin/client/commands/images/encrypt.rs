@@ -6,14 +6,16 @@
 use std::path::Path;
 use std::time::Duration;
 
+use image_cloud_base::id::UserId;
 use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::Cluster;
 use image_cloud_client::sharing::batch::{BatchError, BatchOutputs, PlannedImage};
+use image_cloud_client::sharing::photos::{Photos, WithheldImage};
 use image_cloud_client::sharing::seal_batch::{OwnerTerms, SavedSeal, SealBatch, Sealer};
-use image_cloud_client::sharing::{ShareOptions, ShareWarning, UserSession};
+use image_cloud_client::sharing::{ShareOptions, ShareWarning, UserSession, time_after};
 use serde_json::{Value, json};
 
-use crate::commands::sharing::permissions::timestamp_after;
+use crate::support::batch::list_names;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CommandError, insert_before_hints};
 use crate::support::image_arguments::InputImagesArgument;
@@ -21,8 +23,11 @@ use crate::support::image_batch::{ImageBatch, Planner, notify_resuming};
 use crate::support::image_hints::encrypted_image_hints;
 use crate::support::image_job::{ImageEncodingArgument, ImageOutputArguments, WrittenImage, image_id};
 use crate::support::recipients::{RecipientQuotas, merge_recipients, parse_recipients};
-use crate::support::report::{Report, Reporter, warn};
+use crate::support::report::{Report, Reporter, notify, warn};
 use crate::support::user_identity::KeyUnlockArguments;
+use crate::support::withheld::{
+    RestoreArgument, all_withheld_error, expires_flag, input_argument, quote, recipient_flag, report_withheld,
+};
 
 const DEFAULT_OUTPUT: &str = "encrypted_lsb_image.png";
 /// The verb in the summary that is printed after several images.
@@ -64,6 +69,8 @@ pub struct EncryptArguments {
     /// Encrypt on this machine. Without this flag, a node receives the unencrypted image
     #[arg(long, requires = "owner")]
     pub local: bool,
+    #[command(flatten)]
+    pub restore: RestoreArgument,
     #[command(flatten)]
     pub output: ImageOutputArguments,
     /// Encoding of the encrypted image
@@ -114,21 +121,32 @@ impl EncryptCommand {
         let quotas_by_name = merge_recipients(&self.arguments.to)?;
         let quotas_by_user_id = session.resolve_recipients(&quotas_by_name).await?;
         let warnings = warn_about_recipients(session, &quotas_by_name).await;
-        let quotas_json: Vec<Value> =
-            quotas_by_name.iter().map(|(user, views)| json!({ "user": user, "views": views })).collect();
+        let mut quotas_json: Vec<(UserId, Value)> = Vec::new();
+        for (user, views) in &quotas_by_name {
+            quotas_json.push((session.resolve_user(user).await?, json!({ "user": user, "views": views })));
+        }
 
         let add_permission_fields = |report: Report, saved: &SavedSeal| {
+            let given = quotas_json.iter().filter(|(user, _)| !saved.details.withheld_from.contains(user));
             report
                 .field("owner", session.identity.name())
-                .field("recipients", &quotas_json)
+                .field("recipients", Vec::from_iter(given.map(|(_, quota)| quota)))
                 .field("expires_unix_ms", saved.details.expires)
                 .printed_warnings(warnings.clone())
         };
         let lifetime: Option<Duration> = self.arguments.expires;
-        let expires_at = lifetime.map(timestamp_after);
+        let photos = Photos::open(session, self.batch.inputs.limits()).await?;
+        let expires_at = lifetime.map(|lifetime| time_after(photos.now(), lifetime));
         let options =
             ShareOptions { to: quotas_by_name, expires: expires_at, leases_returnable, form: encoding.into() };
-        let terms = OwnerTerms { session, options, recipients: quotas_by_user_id, lifetime, is_local: local };
+        let terms = OwnerTerms {
+            photos: &photos,
+            restores: self.arguments.restore.restore,
+            options,
+            recipients: quotas_by_user_id,
+            lifetime,
+            is_local: local,
+        };
         self.encrypt(Sealer::Owned(terms), &session.cluster, add_permission_fields).await
     }
 
@@ -150,6 +168,7 @@ impl EncryptCommand {
             }
             Err(error) => warn(format!("this command cannot resume if it is interrupted: {error}")),
         }
+        resumable_batch.plan().await?;
         let has_default_output = inputs.is_single() && self.arguments.output.output.is_none();
         let fixed_output_name = has_default_output.then_some(DEFAULT_OUTPUT);
         let encrypt_one = async |image: &PlannedImage, turn| {
@@ -161,6 +180,7 @@ impl EncryptCommand {
                 }
                 result => result?,
             };
+            let Some(saved) = saved else { return Ok(None) };
             let mut report = self.build_report(&image.path, &saved);
             // An encrypted image is not rejected if other software has saved it again.
             let was_sealed = image.id.is_some();
@@ -168,10 +188,37 @@ impl EncryptCommand {
                 let hints = encrypted_image_hints(&image.path, self.target.local_cluster_key());
                 report = report.warnings([format!("{} was already encrypted{hints}", image.path.display())]);
             }
-            Ok(extend_report(report, &saved))
+            Ok(Some(extend_report(report, &saved)))
         };
         let transfer_client = if self.arguments.local { None } else { Some(cluster) };
-        self.batch.run_and_print_reports(self.reporter, transfer_client, encrypt_one).await
+        let mut has_results = false;
+        let show = |_: &PlannedImage, report: Report| {
+            has_results = true;
+            self.reporter.print(&report)
+        };
+        self.batch.run(transfer_client, encrypt_one, show).await;
+        for (recipient, images) in resumable_batch.restored.lock().iter() {
+            let images = list_names(&Vec::from_iter(images.iter().cloned()));
+            notify(format!("note: this gives {recipient} access to {images} again, which you had taken away"));
+        }
+        let withheld = resumable_batch.withheld.lock();
+        let owner = self.arguments.owner.as_deref();
+        self.batch.runner.print(|| report_withheld(&withheld, &|image| self.undo_command(image), self.reporter, owner));
+        self.batch.runner.finish()?;
+        if has_results || withheld.is_empty() { Ok(()) } else { Err(all_withheld_error()) }
+    }
+
+    fn undo_command(&self, image: &WithheldImage) -> String {
+        let EncryptArguments { owner, expires, local, leases_returnable, .. } = &self.arguments;
+        let owner = quote(owner.as_deref().unwrap_or_default());
+        let local = if *local { " --local" } else { "" };
+        let returnable = if *leases_returnable { " --leases-returnable" } else { "" };
+        format!(
+            "client encrypt {} --user {owner}{}{}{local}{returnable} --restore",
+            input_argument(image),
+            recipient_flag(image),
+            expires_flag(*expires)
+        )
     }
 
     fn build_report(&self, input: &Path, saved: &SavedSeal) -> Report {
@@ -184,12 +231,6 @@ impl EncryptCommand {
             duration: saved.details.duration,
         };
         let mut warnings = Vec::new();
-        if let Some(error) = &saved.catalog_error {
-            let input = input.display();
-            warnings.push(format!(
-                "cannot record the ID of {input}, so you will need the file to change its permissions: {error}"
-            ));
-        }
         if let Some(damage) = &saved.damage {
             warnings.push(insert_before_hints(&damage.to_string(), "; the image was encrypted as is"));
         }

@@ -17,6 +17,7 @@ use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::sharing::albums::{Album, AlbumEdit};
 use image_cloud_client::sharing::batch::{BatchInputs, is_pipe};
 use image_cloud_client::sharing::names::fold_name;
+use image_cloud_client::sharing::photos::WithheldImage;
 use image_cloud_client::sharing::{
     ImageSource, LinkRecipient, ShareError, ShareOutcome, ShareWarning, UserSession, parse_display_name,
 };
@@ -33,6 +34,7 @@ use crate::support::progress::{show_count, with_transfers};
 use crate::support::recipients::{RecipientQuotas, merge_recipients, parse_recipients};
 use crate::support::report::{Reporter, notify, warn};
 use crate::support::user_identity::UserIdentityArguments;
+use crate::support::withheld::{RestoreArgument, input_argument, quote, recipient_flag, report_withheld};
 
 /// The length of the ID prefix in an album's listing.
 const ID_PREFIX_DIGITS: usize = 8;
@@ -60,21 +62,23 @@ pub struct AlbumArguments {
     /// Recipients of all current and future images, with views per image, e.g. bob=3,carol=1
     #[arg(long, value_name = "USER=VIEWS,…", value_parser = parse_recipients, requires = "name")]
     pub to: Vec<RecipientQuotas>,
-    /// Create a share link to the album or reset its views, e.g. Grandma=3
+    /// Create a share link to the album, or change its views, e.g. Grandma=3
     #[arg(long, value_name = "NAME[=VIEWS]", requires = "name")]
     pub link: Vec<LinkRecipient>,
     /// Lifetime of the share link, from now, e.g. 7d [default: 30d for a new link]
-    #[arg(long, value_name = "TIME", value_parser = parse_duration, requires = "link")]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, requires = "link", conflicts_with = "to")]
     pub expires: Option<Duration>,
     /// User, share link or image (name, path or ID) to remove from the album
     #[arg(long, value_name = "NAME", requires = "name")]
     pub remove: Vec<String>,
     /// Revoke all access and delete the album, but not its image files
-    #[arg(long, requires = "name", conflicts_with_all = ["images", "to", "link", "remove", "preview"])]
+    #[arg(long, requires = "name", conflicts_with_all = ["images", "to", "link", "remove", "preview", "restore"])]
     pub delete: bool,
     /// Make the cluster match the album, e.g. after a restore; every other edit also does this
     #[arg(long, requires = "name")]
     pub repair: bool,
+    #[command(flatten)]
+    pub restore: RestoreArgument,
     /// Show a small preview in share links, and to users for images added from now on: blurred, or unblurred with =sharp
     #[arg(long, value_name = "KIND", value_enum, num_args = 0..=1, require_equals = true, default_missing_value = "blurred", requires = "name")]
     pub preview: Option<PreviewSharpnessArgument>,
@@ -90,14 +94,27 @@ pub async fn run(
     target: &ClusterConnectionArguments,
     reporter: Reporter,
 ) -> Result<(), CommandError> {
-    let AlbumArguments { name, images, directories, to, link, expires, remove, delete, repair, preview, user, output } =
-        arguments;
+    let AlbumArguments {
+        name,
+        images,
+        directories,
+        to,
+        link,
+        expires,
+        remove,
+        delete,
+        repair,
+        restore,
+        preview,
+        user,
+        output,
+    } = arguments;
     let paths = ImagePaths::new(&images, directories);
     check_image_paths(&paths)?;
     let has_additions = !images.is_empty() || !to.is_empty() || !link.is_empty();
     let has_removals = delete || !remove.is_empty();
     // `--repair` needs no field in `AlbumEdit`: even an empty edit makes the cluster match the album.
-    let is_edit = has_additions || has_removals || repair || preview.is_some();
+    let is_edit = has_additions || has_removals || repair || restore.restore || preview.is_some();
 
     let mut edit = AlbumEdit::default();
     edit.to = merge_recipients(&to)?;
@@ -105,6 +122,7 @@ pub async fn run(
     edit.links_expire_in = expires;
     edit.remove = remove;
     edit.delete = delete;
+    edit.restore = restore.restore;
     edit.preview = preview.map(PreviewKind::from);
     edit.limits = target.limits();
 
@@ -120,7 +138,8 @@ pub async fn run(
     let planner = Planner::new("shared", target).with_reporter(reporter);
     let batch = planner.plan_for_owner(paths.scan_originals(target), &session).await?;
     edit.add = sources_with_all_names(&batch.inputs);
-    let printer = SharePrinter::new(reporter, &session, Some(&name), &batch.runner);
+    let undo = |image: &WithheldImage| undo_command(&name, image);
+    let printer = SharePrinter::new(reporter, &session, Some(&name), &batch.runner, &undo);
     show_count(&batch.runner.bar, 0, batch.inputs.images.len());
 
     // The edit runs with two wrappers: one prints a summary if it is interrupted, and one shows the transferred bytes.
@@ -129,6 +148,10 @@ pub async fn run(
     let outcome = with_transfers(&batch.runner.bar, &session.cluster, editing).await?;
 
     finish_edit(printer, outcome, batch.inputs.images.len(), &name, repair, reporter)
+}
+
+fn undo_command(album: &str, image: &WithheldImage) -> String {
+    format!("client album {} {}{} --restore", quote(album), input_argument(image), recipient_flag(image))
 }
 
 /// Returns the images to add. An original appears once per link to its file, so that the album records each name.
@@ -243,9 +266,12 @@ async fn show_album(
         Err(error) => return Err(error),
         Ok(status) => status,
     };
-    for revocation in &status.revocations {
-        notify(with_user(revocation));
-    }
+    report_withheld(
+        &status.withheld,
+        &|image| undo_command(name, image),
+        Reporter { is_json: false },
+        target.user.as_deref(),
+    )?;
     for difference in &status.differences {
         warn(difference);
     }

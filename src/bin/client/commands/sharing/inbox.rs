@@ -3,6 +3,7 @@
 //! An inbox holds the numbered items that a user sent or received. A request asks an image's owner for views, and an
 //! offer lets a recipient fetch an image. In the API types, `letter` is the item and `matter` is its kind.
 
+use std::cell::RefCell;
 use std::path::absolute;
 
 use image_cloud_base::diagnostic;
@@ -13,6 +14,7 @@ use image_cloud_base::units::format::pluralize;
 use image_cloud_base::units::parse::integer_parser;
 use image_cloud_client::sharing::DecryptedInboxItem;
 use image_cloud_client::sharing::batch::{PlannedImage, file_name};
+use image_cloud_client::sharing::photos::{Photos, WithheldImage};
 
 use crate::commands::sharing::inbox_selection::{InboxItemsArgument, describe_item, image_name};
 use crate::commands::sharing::lost_images::warn_about_lost_images;
@@ -22,8 +24,9 @@ use crate::support::exit_codes::{CliExitCode, CommandError, with_user_flag};
 use crate::support::image_arguments::InputImagesArgument;
 use crate::support::image_batch::Planner;
 use crate::support::output::{OutputFormat, json_line, print_line};
-use crate::support::report::notify;
+use crate::support::report::{Reporter, notify};
 use crate::support::user_identity::UserIdentityArguments;
+use crate::support::withheld::{RestoreArgument, all_withheld_error, report_withheld};
 
 /// Arguments shared by the inbox commands.
 #[derive(Clone, Debug, clap::Args)]
@@ -78,6 +81,8 @@ pub struct ApproveViewsArguments {
     /// Number of views to grant per request [default: the number requested]
     #[arg(long, value_name = "N", value_parser = integer_parser(1..=MAX_VIEWS))]
     pub views: Option<u64>,
+    #[command(flatten)]
+    pub restore: RestoreArgument,
     #[command(flatten)]
     pub common: CommonInboxArguments,
 }
@@ -140,12 +145,14 @@ pub async fn approve(
     arguments: &ApproveViewsArguments,
     target: &ClusterConnectionArguments,
 ) -> Result<(), CommandError> {
-    let ApproveViewsArguments { numbers: selection, views, common } = arguments;
+    let ApproveViewsArguments { numbers: selection, views, restore, common } = arguments;
     let session = common.user.open(target).await?;
     let user_id = session.identity.user();
     let is_eligible = |item: &InboxItem| is_request(item) && awaits_response_from(item, user_id);
     let no_share_links = [];
     let numbers = selection.resolve(&session, "approves", is_eligible, &no_share_links).await?;
+    let photos = tokio::sync::Mutex::new(Photos::open(&session, &target.limits()).await?);
+    let withheld = RefCell::new(Vec::new());
     let approve_one = async |number: u64| {
         let decrypted = session.inbox_item(number).await?;
         if decrypted.letter.from.id == user_id {
@@ -154,15 +161,32 @@ pub async fn approve(
             );
             return Err(CommandError::new(CliExitCode::Denied, message));
         }
-        let response = session.send_inbox_request(&InboxRequest::Approve { number, views: *views }).await?;
+        let response = match photos.lock().await.approve(&decrypted.letter, *views, restore.restore).await? {
+            Ok(response) => response,
+            Err(image) => {
+                withheld.borrow_mut().push((number, image));
+                return Ok(None);
+            }
+        };
         let granted = match response.state {
             Some(InboxItemState::Approved { views }) => pluralize(views, "view", "views"),
             _ => "no views".to_owned(),
         };
-        Ok((response, format!("granted {} {granted} of {}", decrypted.letter.from.name, image_name(&decrypted))))
+        Ok(Some((response, format!("granted {} {granted} of {}", decrypted.letter.from.name, image_name(&decrypted)))))
     };
     let batch = Batch::new("approved", "requests", numbers.len(), target);
-    respond_to_each(&numbers, &batch, common.output, approve_one).await
+    respond_to_each(&numbers, &batch, common.output, approve_one).await;
+
+    let (withheld_numbers, images): (Vec<u64>, Vec<WithheldImage>) = withheld.into_inner().into_iter().unzip();
+    let undo = |image: &WithheldImage| {
+        let position = images.iter().position(|other| std::ptr::eq(other, image)).unwrap_or_default();
+        let views = views.map(|views| format!(" --views {views}")).unwrap_or_default();
+        format!("client approve {}{views} --restore", withheld_numbers[position])
+    };
+    let reporter = Reporter { is_json: common.output == OutputFormat::Json };
+    batch.print(|| report_withheld(&images, &undo, reporter, target.user.as_deref()));
+    batch.finish()?;
+    if images.len() == numbers.len() { Err(all_withheld_error()) } else { Ok(()) }
 }
 
 /// Declines requests and offers from other users.
@@ -249,27 +273,28 @@ async fn close(
         // Share links use the same number space as inbox items.
         if let Some(link) = links.iter().find(|link| link.number == number) {
             let response = session.withdraw_share_link(link).await?;
-            return Ok((response, format!("share link {number} was revoked")));
+            return Ok(Some((response, format!("share link {number} was revoked"))));
         }
         let item = session.inbox_item(number).await?.letter;
         action.check_sender(number, &item, user_id)?;
         let response = session.send_inbox_request(&InboxRequest::Close { number }).await?;
-        Ok((response, action.success_message(number, &item)))
+        Ok(Some((response, action.success_message(number, &item))))
     };
     let batch = match action {
         CloseAction::Refuse => Batch::new("refused", "requests and offers", numbers.len(), target),
         CloseAction::Withdraw => Batch::new("withdrew", "requests, offers and links", numbers.len(), target),
     };
-    respond_to_each(&numbers, &batch, common.output, close_one).await
+    respond_to_each(&numbers, &batch, common.output, close_one).await;
+    batch.finish()
 }
 
-/// Calls `respond` for each inbox item and prints the results.
+/// Calls `respond` for each inbox item and prints the results. It returns `None` for an item that it skips.
 async fn respond_to_each(
     numbers: &[u64],
     batch: &Batch,
     format: OutputFormat,
-    respond: impl AsyncFn(u64) -> Result<(InboxResponse, String), CommandError>,
-) -> Result<(), CommandError> {
+    respond: impl AsyncFn(u64) -> Result<Option<(InboxResponse, String)>, CommandError>,
+) {
     // With several items, each error starts with the number of its item.
     let respond_with_numbered_error = async |number: &u64, _turn| match respond(*number).await {
         Err(error) if numbers.len() > 1 => {
@@ -286,8 +311,7 @@ async fn respond_to_each(
     };
     // No images are sent, so there are no transfers to show.
     let transfer_client = None;
-    batch.run(numbers, u64::to_string, transfer_client, respond_with_numbered_error, show).await;
-    batch.finish()
+    batch.run_or_skip(numbers, u64::to_string, transfer_client, respond_with_numbered_error, show).await;
 }
 
 pub async fn inbox(

@@ -6,7 +6,7 @@ use image_cloud_base::protocol::rights::MAX_VIEWS;
 use image_cloud_base::units::format;
 use image_cloud_base::units::parse::{integer_parser, parse_duration};
 use image_cloud_client::sharing::batch::PlannedImage;
-use image_cloud_client::sharing::{LeaseBatch, ViewLeaseReceipt};
+use image_cloud_client::sharing::{LeaseBatch, ReturnBatch, ViewLeaseReceipt};
 use serde_json::json;
 
 use crate::commands::sharing::view::format_views_left;
@@ -108,9 +108,12 @@ async fn return_views(
     let scan = images.paths().scan_sealed(&user.keys.store, target)?;
     let batch = Planner::new("returned views for", target).plan(scan)?;
     let session = user.open(target).await?;
+    let resumable_batch = ReturnBatch::open(&session, &batch.inputs, views)?;
+    if resumable_batch.is_resumed() {
+        notify_resuming();
+    }
     let return_one = async |image: &PlannedImage| {
-        let file = batch.inputs.header(image)?;
-        let (returned_views, response) = session.return_views(&file, views).await?;
+        let (returned_views, response) = resumable_batch.return_views(image).await?;
         let line = format!(
             "returned {}: {}",
             format::pluralize(returned_views, "view", "views"),

@@ -6,6 +6,7 @@ pub mod inbox;
 pub mod inbox_selection;
 pub mod lease;
 pub mod lost_images;
+mod permission_command;
 pub mod permissions;
 pub mod rights;
 pub mod serve;

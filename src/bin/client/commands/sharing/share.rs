@@ -8,6 +8,7 @@ use image_cloud_base::time::unix_millis;
 use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::sharing::batch::{BatchInputs, is_pipe};
 use image_cloud_client::sharing::output_file::{OutputDestination, default_sealed_name};
+use image_cloud_client::sharing::photos::WithheldImage;
 use image_cloud_client::sharing::{
     ClusterStorage, ImageSource, LinkRecipient, ShareEvent, ShareRequest, SharedImage, parse_display_name,
 };
@@ -23,6 +24,7 @@ use crate::support::progress::{show_count, with_slow_notice, with_transfers};
 use crate::support::recipients::{RecipientQuotas, merge_recipients, parse_recipients};
 use crate::support::report::{Reporter, notify};
 use crate::support::user_identity::UserIdentityArguments;
+use crate::support::withheld::{RestoreArgument, expires_flag, input_argument, recipient_flag};
 
 /// How much of an unopened image recipients can see.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -50,9 +52,9 @@ Examples:
   client share holiday.jpg --link Grandma=3 --expires 5d
 
 Encrypts each image on this machine, saves it next to the original as locked_NAME.png, and offers it for 30 days. \
-The cluster stores a copy that only the recipients can open, so this machine can be offline when they fetch it. An \
-image that you have already encrypted is offered as is, even if you specify its original. With --expires, that applies \
-only if you repeat the same share.")]
+The cluster stores a copy that only the recipients can open, so this machine can be offline when they fetch it. A \
+repeat adds no views, and after an edit, the remaining views move to the new version. A photo that you took away from \
+a recipient is withheld.")]
 pub struct ShareArguments {
     #[command(flatten)]
     pub images: InputImagesArgument,
@@ -87,6 +89,8 @@ pub struct ShareArguments {
     #[arg(long)]
     pub no_keep: bool,
     #[command(flatten)]
+    pub restore: RestoreArgument,
+    #[command(flatten)]
     pub user: UserIdentityArguments,
 }
 
@@ -112,13 +116,23 @@ pub async fn run(
     request.send_originals = arguments.original;
     request.storage = if arguments.no_keep { ClusterStorage::Off } else { ClusterStorage::Required };
     request.encoding = arguments.encoding.into();
+    request.restore = arguments.restore.restore;
     request.limits = target.limits();
 
     let session = arguments.user.open(target).await?;
     let batch = planner.plan_for_owner(scan, &session).await?;
     let images = image_sources(&batch.inputs, arguments.output)?;
     let album = None;
-    let printer = SharePrinter::new(reporter, &session, album, &batch.runner);
+    let undo = |image: &WithheldImage| {
+        let storage = if arguments.no_keep { " --no-keep" } else { "" };
+        format!(
+            "client share {}{}{}{storage} --restore",
+            input_argument(image),
+            recipient_flag(image),
+            expires_flag(arguments.expires)
+        )
+    };
+    let printer = SharePrinter::new(reporter, &session, album, &batch.runner, &undo);
     let bar = &batch.runner.bar;
     show_count(bar, 0, images.len());
 

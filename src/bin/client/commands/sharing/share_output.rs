@@ -8,7 +8,8 @@ use image_cloud_base::units::format::pluralize;
 use image_cloud_client::Cluster;
 use image_cloud_client::sharing::output_file::OutputDestination;
 use image_cloud_client::sharing::{
-    AlbumRemoval, LinkChange, ShareEvent, ShareFailure, ShareOutcome, SharedImage, SharedLink, UserSession,
+    AlbumRemoval, LinkChange, SentOffer, ShareEvent, ShareFailure, ShareOutcome, ShareWarning, SharedImage, SharedLink,
+    UserSession,
 };
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -18,7 +19,8 @@ use crate::support::exit_codes::{CliExitCode, CommandError, with_user_flag};
 use crate::support::image_job::extension_warning;
 use crate::support::output::{format_date, format_size};
 use crate::support::progress::{explain_timeout, show_count};
-use crate::support::report::{Report, Reporter, warn};
+use crate::support::report::{Report, Reporter, notify, warn};
+use crate::support::withheld::{Undo, report_withheld};
 
 /// Prints each [`ShareEvent`] as it happens, and a summary at the end.
 pub struct SharePrinter<'a> {
@@ -26,6 +28,7 @@ pub struct SharePrinter<'a> {
     owner: &'a str,
     album: Option<&'a str>,
     cluster: &'a Cluster,
+    undo: &'a Undo<'a>,
     /// Holds the progress bar, and counts the results for the summary.
     pub runner: Batch,
     /// The number of [`ShareEvent::Image`] events so far.
@@ -36,12 +39,19 @@ pub struct SharePrinter<'a> {
 }
 
 impl<'a> SharePrinter<'a> {
-    pub fn new(reporter: Reporter, session: &'a UserSession, album: Option<&'a str>, runner: &Batch) -> Self {
+    pub fn new(
+        reporter: Reporter,
+        session: &'a UserSession,
+        album: Option<&'a str>,
+        runner: &Batch,
+        undo: &'a Undo<'a>,
+    ) -> Self {
         SharePrinter {
             reporter,
             owner: session.identity.name(),
             album,
             cluster: &session.cluster,
+            undo,
             runner: runner.without_total(),
             reported_images: AtomicUsize::new(0),
             reported_failures: Mutex::default(),
@@ -54,6 +64,12 @@ impl<'a> SharePrinter<'a> {
         let bar = &self.runner.bar;
         match event {
             ShareEvent::Progress { done, total } => show_count(bar, done, total),
+            ShareEvent::Waiting => {
+                bar.suspend(|| notify("waiting for your other `share` or `album` command to finish"));
+            }
+            ShareEvent::Warning(ShareWarning::Withheld(images)) => {
+                self.runner.print(|| report_withheld(images, self.undo, self.reporter, Some(self.owner)));
+            }
             ShareEvent::Warning(warning) => {
                 bar.suspend(|| warn(with_user_flag(&warning.to_string(), Some(self.owner))));
             }
@@ -117,6 +133,7 @@ impl<'a> SharePrinter<'a> {
             // `shared_count` omits the images that went only to a share link, so it is shown only without links.
             let is_count_complete = outcome.links.is_empty();
             if is_count_complete
+                && last_error.exit != CliExitCode::Denied
                 && !self.reporter.is_json
                 && let Some(warning) = partial_batch_warning(shared_count, input_count)
             {
@@ -157,7 +174,8 @@ impl<'a> SharePrinter<'a> {
         };
         let expiry = shared.expires.map(|expires| format!("; permissions expire at {}", format_date(expires)));
         let report = report.append(&expiry.unwrap_or_default());
-        let names: Vec<&str> = shared.offers.iter().map(|offer| offer.user.as_str()).collect();
+        let describe = |offer: &SentOffer| format!("{} ({} left)", offer.user, pluralize(offer.views, "view", "views"));
+        let names: Vec<String> = shared.offers.iter().map(describe).collect();
         if names.is_empty() { report } else { report.append(&format!("; offered to {}", names.join(", "))) }
     }
 
@@ -182,7 +200,7 @@ impl<'a> SharePrinter<'a> {
             // JSON output has one type for both a new expiry and reset views.
             LinkChange::Renewed => Report::new("link_reset", fields)
                 .message(format!(
-                    "the share link for {recipient} now expires {}; its views are unchanged:",
+                    "the share link for {recipient} expires {}; its views are unchanged:",
                     format_date(*expires_at)
                 ))
                 .output(url),

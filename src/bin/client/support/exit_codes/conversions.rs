@@ -17,6 +17,7 @@ use image_cloud_image::ImageError;
 
 use super::{CliExitCode, CommandError, exit_for_io, insert_before_hints};
 use crate::support::image_hints::{input_name, labeled_image_hint};
+use crate::support::withheld::all_withheld_error;
 
 impl CommandError {
     fn from_request_error(error: &NodeRequestError, message: String) -> Self {
@@ -240,7 +241,9 @@ impl From<ShareError> for CommandError {
                 return CommandError { message: Some(message), ..CommandError::from(*source) };
             }
             ShareError::Unreadable { source, .. } => exit_for_io(&source),
+            ShareError::AllWithheld => return all_withheld_error(),
             ShareError::OwnerAsRecipient
+            | ShareError::TooManyRecipients
             | ShareError::LinkToEncrypted { .. }
             | ShareError::ExpiryOfEncrypted { .. }
             | ShareError::AmbiguousImage { .. } => CliExitCode::Usage,
@@ -270,6 +273,7 @@ impl From<BatchError> for CommandError {
                 CliExitCode::NotFound
             }
             BatchError::ModifiedRecord { .. } => CliExitCode::Corrupt,
+            BatchError::NotTheOwner => CliExitCode::Denied,
             BatchError::NoImages { .. }
             | BatchError::Duplicate
             | BatchError::AmbiguousId { .. }

@@ -161,10 +161,10 @@ export const markSeen = (image) => post('seen', { image }, { keepalive: true });
 /** @type {(image: string, views: number) => Promise<void>} */
 export const requestViews = (image, views) => post('request', { image, views });
 
-/** @type {(image: string, recipient: string) => Promise<void>} */
+/** @type {(image: string, recipient: string) => Promise<string | null>} */
 export const grantView = (image, recipient) => post('give', { image, reader: recipient });
 
-/** @type {(image: string, recipient: string) => Promise<void>} */
+/** @type {(image: string, recipient: string) => Promise<string | null>} Returns a note about the photos that closed too. */
 export const revokeViews = (image, recipient) => post('take-back', { image, reader: recipient });
 
 /** @type {(photo: OwnedPhoto) => Promise<{ who: string, at: number, leased: number | null }[]>} */

@@ -140,8 +140,8 @@ function recipientRow(photo, recipient) {
   const isInactiveLink = isLink && !link;
   /** @type {(text: string, label: string, change: typeof grantView, result: string) => HTMLElement} */
   const changeButton = (text, label, change, result) => actionButton(text, async () => {
-    await change(image, id);
-    notify(result);
+    const note = await change(image, id);
+    notify(note ? `${result} ${note}` : result);
     await Promise.all([owned.refresh(), inbox.refresh()]);
   }, { 'aria-label': label, 'data-key': `${text} ${image} ${id}` });
   const canGrant = !isInactiveLink && !isUnlimited(balance.left);

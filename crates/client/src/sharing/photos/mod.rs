@@ -1,0 +1,51 @@
+//! Keeps an owner's three promises:
+//!
+//! 1. What I took away stays closed, until I give it back on purpose.
+//! 2. Nobody gets more views than I gave.
+//! 3. Everything else that I shared arrives, and stays open.
+//!
+//! In doubt, the first wins over the third. docs/sharing.md states the rules for users.
+//!
+//! An owner thinks of photos and people, but the ledger counts views of encrypted images. The *record* connects the
+//! two. It is replayed from a log in the key directory:
+//!
+//! | Command | Log | Ledger |
+//! |---|---|---|
+//! | `share a.jpg --to bob=3` | `Seen` v1 at a.jpg; `Gave` X to bob | X: 3 views |
+//! | The same, after an edit | `Seen` v2 at a.jpg, after v1; `Move` from X to Y | X: revoked; Y: what X had left |
+//! | `revoke a.jpg bob` | `Block` v1 and v2 for bob | Y: revoked |
+//! | The share again | Nothing | Unchanged, because the photo is withheld |
+//!
+//! A *photo* is some contents and their edits, which are its *versions*. A *copy* is one encrypted image of a version.
+//! A *holder* is a user or a share link. A *gift* is what the owner gave a holder on one copy.
+//!
+//! Every command takes the same steps:
+//!
+//! | Step | Module |
+//! |---|---|
+//! | Identify the inputs, and record which are edits | `inputs`, then `see` (pure) |
+//! | Read the balances that the command depends on | `observe`, into a `world` |
+//! | Decide what to encrypt, give, move, close and withhold | `plan` (pure) |
+//! | Act, in steps that can be interrupted and repeated | `executor`, with `step` (pure) |
+
+mod blocks;
+mod change;
+pub(super) mod entry;
+mod executor;
+pub(super) mod inputs;
+mod log;
+mod observe;
+pub(super) mod plan;
+pub(super) mod record;
+mod relation;
+mod see;
+pub(super) mod step;
+#[cfg(test)]
+mod tests;
+pub(super) mod world;
+
+pub use change::{AppliedChange, PermissionChange, PermissionChanges, RemovedGrantee};
+pub use executor::Photos;
+pub(super) use observe::Detail;
+pub use plan::{WithheldImage, WithheldReason};
+pub(super) use relation::CaptureTime;

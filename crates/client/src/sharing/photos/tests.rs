@@ -1,0 +1,350 @@
+//! Checks the three promises on generated histories, with the real planner and steps and a model of the ledger.
+//!
+//! Any command may crash between two effects, and is then repeated. A revocation may run between two effects of a
+//! command that gives. Recipients view, lease and return in between.
+
+mod owner;
+mod relations;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use image_cloud_base::id::UserId;
+use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_base::test_effort::quick_or_thorough;
+use rand::rngs::StdRng;
+use rand::seq::{IndexedRandom, IteratorRandom};
+use rand::{RngExt, SeedableRng};
+
+use self::owner::{Action, Owner, PATHS, USERS};
+use super::entry::Contents;
+use super::record::Holding;
+
+/// What the owner may expect for one user and one photo.
+#[derive(Clone, Default)]
+struct Expected {
+    /// The versions that must not open.
+    closed: BTreeSet<Contents>,
+    /// Whether anything was ever taken away, so that a photo may be withheld.
+    was_taken: bool,
+    /// Whether it was shared outside the album.
+    is_direct: bool,
+    /// The highest number, and the views that were given besides.
+    number: u64,
+    extra: u64,
+    /// The views that were spent or leased, and those that a return has refunded.
+    used: u64,
+    refunded: u64,
+    /// The time from `--expires`.
+    ends_at: Option<UnixMillis>,
+}
+
+struct History {
+    owner: Owner,
+    random: StdRng,
+    /// The versions of each photo, oldest first.
+    versions: Vec<Vec<Contents>>,
+    expected: BTreeMap<(usize, UserId), Expected>,
+    /// The photos with a future expiry.
+    expiries: BTreeMap<usize, UnixMillis>,
+    leases: Vec<Holding>,
+    steps: Vec<String>,
+}
+
+/// The first two photos have the same name, and are therefore related.
+fn with_related(photo: usize) -> Vec<usize> {
+    if photo < 2 { vec![0, 1] } else { vec![photo] }
+}
+
+impl History {
+    fn new(seed: u64) -> History {
+        let mut history = History {
+            owner: Owner::new(),
+            random: StdRng::seed_from_u64(seed),
+            versions: vec![Vec::new(); PATHS.len()],
+            expected: BTreeMap::new(),
+            expiries: BTreeMap::new(),
+            leases: Vec::new(),
+            steps: vec![format!("seed {seed}")],
+        };
+        for photo in 0..PATHS.len() {
+            history.edit(photo);
+            let share = Action::Share { photo, user: USERS[0], number: 2, lifetime: None, restores: false };
+            history.allow(share);
+            history.owner.run(share, [0; 16], usize::MAX).unwrap();
+        }
+        history
+    }
+
+    fn expected(&mut self, photo: usize, user: UserId) -> &mut Expected {
+        self.expected.entry((photo, user)).or_default()
+    }
+
+    fn photo_of(&self, (image, _): Holding) -> usize {
+        let contents = self.owner.world.catalog.contents(image);
+        self.versions.iter().position(|versions| versions.contains(&contents)).unwrap()
+    }
+
+    fn edit(&mut self, photo: usize) {
+        let contents = Contents::from_bytes(&self.random.random::<[u8; 8]>());
+        self.owner.disk.insert(photo, contents.clone());
+        self.versions[photo].push(contents.clone());
+        for user in USERS {
+            let expected = self.expected(photo, user);
+            if !expected.closed.is_empty() {
+                expected.closed.insert(contents.clone());
+            }
+        }
+    }
+
+    fn expect_closed(&mut self, photo: usize, user: UserId) {
+        for photo in with_related(photo) {
+            let versions = self.versions[photo].clone();
+            let expected = self.expected(photo, user);
+            expected.closed.extend(versions);
+            expected.was_taken = true;
+        }
+    }
+
+    /// Notes what an action may give, before any of it arrives.
+    fn allow(&mut self, action: Action) {
+        let now = self.owner.world.now;
+        let (photo, user, restores) = match action {
+            Action::Share { photo, user, restores, .. } => (photo, user, restores),
+            Action::Grant { photo, user } => (photo, user, true),
+            Action::Album { photo, user, .. } | Action::Approve { photo, user, .. } => (photo, user, false),
+            Action::Revoke { .. } | Action::Expire { .. } | Action::Remove { .. } => return,
+        };
+        let current = self.owner.disk[&photo].clone();
+        let expected = self.expected(photo, user);
+        if restores {
+            expected.closed.remove(&current);
+        }
+        match action {
+            Action::Share { number, .. } => {
+                expected.number = expected.number.max(number);
+                expected.is_direct = true;
+            }
+            Action::Grant { .. } | Action::Approve { .. } => expected.extra += 1,
+            _ => {}
+        }
+        // An album gives its recipients every photo. Once `--expires` has passed, sharing starts afresh.
+        for ((other_photo, other_user), expected) in &mut self.expected {
+            if let Action::Album { number, .. } = action
+                && *other_user == user
+            {
+                expected.number = expected.number.max(number);
+            }
+            let is_concerned = matches!(action, Action::Album { .. }) || (*other_photo, *other_user) == (photo, user);
+            if is_concerned && expected.ends_at.is_some_and(|end| end <= now) {
+                expected.extra += expected.used;
+            }
+        }
+        if let Action::Share { lifetime: Some(lifetime), .. } = action {
+            let ends_at = &mut self.expected(photo, user).ends_at;
+            *ends_at = ends_at.or(Some(UnixMillis(now.0 + lifetime)));
+        }
+    }
+
+    /// Runs an action until it completes. It may crash, and another command may revoke its photo meanwhile.
+    fn perform(&mut self, action: Action) {
+        self.steps.push(format!("{action:?}"));
+        self.allow(action);
+        let mut rival = None;
+        if let Action::Share { photo, user, restores: false, .. }
+        | Action::Album { photo, user, .. }
+        | Action::Approve { photo, user, .. } = action
+            && self.random.random_bool(0.15)
+        {
+            rival = Some((photo, user));
+            self.owner.rival = Some((self.random.random_range(0..10), Action::Revoke { photo, user }));
+            self.steps.push(format!("  rival {:?}", self.owner.rival));
+        }
+        let request = self.random.random();
+        loop {
+            let fuel = if self.random.random_bool(0.4) { self.random.random_range(0..12) } else { usize::MAX };
+            if self.owner.run(action, request, fuel).is_ok() {
+                break;
+            }
+            self.steps.push(format!("  crashed after {fuel}"));
+            if self.random.random_bool(0.5) {
+                self.use_a_view();
+            }
+            // The owner may also give up, and do something else.
+            if rival.is_none()
+                && matches!(action, Action::Share { .. } | Action::Album { .. })
+                && self.random.random_bool(0.3)
+            {
+                self.steps.push("  not repeated".to_owned());
+                return;
+            }
+        }
+        if let Some((photo, user)) = rival.filter(|_| self.owner.rival.take().is_none()) {
+            self.expect_closed(photo, user);
+        }
+        self.expect_result(action);
+    }
+
+    fn expect_result(&mut self, action: Action) {
+        let now = self.owner.world.now;
+        match action {
+            Action::Revoke { photo, user } => self.expect_closed(photo, user),
+            Action::Expire { photo, delay: 0 } => USERS.into_iter().for_each(|user| self.expect_closed(photo, user)),
+            Action::Expire { photo, delay } => {
+                // A later `expire` lifts an earlier one, but only for its own contents.
+                let current = self.owner.disk[&photo].clone();
+                for user in USERS {
+                    self.expected(photo, user).closed.remove(&current);
+                }
+                self.expiries.remove(&(1 - photo.min(1)));
+                self.expiries.insert(photo, UnixMillis(now.0 + delay));
+            }
+            Action::Remove { photo } => USERS.into_iter().for_each(|user| self.assert_removed(photo, user)),
+            Action::Share { photo, user, number, restores, .. } => {
+                let expected = self.expected(photo, user);
+
+                if !expected.was_taken {
+                    self.assert_arrived(photo, user, number);
+                } else if restores {
+                    self.assert_arrived(photo, user, 0);
+                }
+                self.assert_repeat_changes_nothing(action);
+            }
+            Action::Album { photo, user, number } => {
+                if !self.expected(photo, user).was_taken {
+                    self.assert_arrived(photo, user, number);
+                }
+                self.assert_repeat_changes_nothing(action);
+            }
+            Action::Grant { .. } | Action::Approve { .. } => {}
+        }
+    }
+
+    fn assert_arrived(&mut self, photo: usize, user: UserId, number: u64) {
+        let owed = number.saturating_sub(self.expected(photo, user).used);
+        let owner = &self.owner;
+        let copies = owner.world.catalog.copies(&owner.disk[&photo]);
+        let offered = copies.filter(|image| owner.offers.contains(&(*image, user)) && owner.can_open(*image));
+        let views = offered.map(|image| owner.views((image, user))).max();
+        assert!(
+            views.is_some_and(|views| views >= owed),
+            "promise 3: {views:?} of {owed} views\n{}",
+            self.steps.join("\n")
+        );
+    }
+
+    fn assert_removed(&mut self, photo: usize, user: UserId) {
+        for related in with_related(photo) {
+            self.expected(related, user).was_taken = true;
+        }
+        let expected = self.expected(photo, user);
+        let has_other_share = expected.is_direct || expected.extra > 0;
+        let mut copies = self.versions[photo].iter().flat_map(|contents| self.owner.world.catalog.copies(contents));
+        let is_closed = copies.all(|image| self.owner.views((image, user)) == 0);
+        assert!(is_closed || has_other_share, "promise 1: a removed photo opens\n{}", self.steps.join("\n"));
+    }
+
+    fn assert_repeat_changes_nothing(&mut self, action: Action) {
+        let before = self.owner.balances();
+        self.owner.run(action, [0; 16], usize::MAX).unwrap();
+        assert_eq!(self.owner.balances(), before, "a repeat changes the ledger\n{}", self.steps.join("\n"));
+    }
+
+    fn use_a_view(&mut self) {
+        let open = self.owner.balances().into_keys().filter(|holding| self.owner.views(*holding) > 0);
+        let Some(holding) = open.choose(&mut self.random) else { return };
+        let is_lease = self.random.random_bool(0.3);
+        self.steps.push(format!("  view of image {} by {}, lease: {is_lease}", holding.0.0[0], holding.1.0[0]));
+        self.owner.spend(holding, is_lease);
+        self.leases.extend(is_lease.then_some(holding));
+        self.expected(self.photo_of(holding), holding.1).used += 1;
+    }
+
+    fn pass_time(&mut self) {
+        self.owner.world.now.0 += 60;
+        self.steps.push(format!("time {}", self.owner.world.now.0));
+        let now = self.owner.world.now;
+        let passed: Vec<usize> = self.expiries.extract_if(.., |_, at| *at <= now).map(|(photo, _)| photo).collect();
+        for photo in passed {
+            USERS.into_iter().for_each(|user| self.expect_closed(photo, user));
+        }
+    }
+
+    fn step(&mut self) {
+        let random = &mut self.random;
+        let photo = random.random_range(0..PATHS.len());
+        let user = *[USERS[0], USERS[0], USERS[1]].choose(random).unwrap();
+        let number = random.random_range(1..4);
+        let action = match random.random_range(0..24) {
+            0..=3 => Action::Share { photo, user, number, lifetime: None, restores: false },
+            4 => Action::Share { photo, user, number, lifetime: Some(100), restores: false },
+            5 | 6 => Action::Share { photo, user, number, lifetime: None, restores: true },
+            7..=9 => Action::Album { photo, user, number },
+            10 => Action::Remove { photo },
+            11 => Action::Revoke { photo, user },
+            12 => {
+                let delay = *[0, 100].choose(random).unwrap();
+                for (photo, user) in with_related(photo).into_iter().flat_map(|photo| USERS.map(|user| (photo, user))) {
+                    self.expected(photo, user).was_taken = true;
+                }
+                Action::Expire { photo, delay }
+            }
+            13 => Action::Grant { photo, user },
+            14 => Action::Approve { photo, user, copy: random.random_range(0..9) },
+            15..=17 => {
+                self.steps.push(format!("edit {photo}"));
+                return self.edit(photo);
+            }
+            18 => {
+                self.steps.push("delete the encrypted files".to_owned());
+                return self.owner.world.files.clear();
+            }
+            19 => return self.pass_time(),
+            20 => {
+                let Some(holding) = self.leases.pop() else { return };
+                self.steps.push(format!("return to image {}", holding.0.0[0]));
+                self.owner.return_lease(holding);
+                self.expected(self.photo_of(holding), holding.1).refunded += 1;
+                return;
+            }
+            _ => return self.use_a_view(),
+        };
+        self.perform(action);
+    }
+
+    fn assert_promises(&self) {
+        let mut views: BTreeMap<(usize, UserId), u64> = BTreeMap::new();
+        for holding in self.owner.balances().into_keys().filter(|holding| self.owner.views(*holding) > 0) {
+            let key = (self.photo_of(holding), holding.1);
+            let is_closed = self.expected[&key].closed.contains(&self.owner.world.catalog.contents(holding.0));
+            assert!(
+                !is_closed,
+                "promise 1: image {} opens for {}\n{}",
+                holding.0.0[0],
+                holding.1.0[0],
+                self.steps.join("\n")
+            );
+            *views.entry(key).or_default() += self.owner.views(holding);
+        }
+        for (key, left) in views {
+            let Expected { number, extra, used, refunded, .. } = self.expected[&key];
+            assert!(
+                left + used <= number + extra + refunded,
+                "promise 2: {left} views of photo {} for {}\n{}",
+                key.0,
+                key.1.0[0],
+                self.steps.join("\n")
+            );
+        }
+    }
+}
+
+#[test]
+fn every_history_keeps_the_three_promises() {
+    for seed in 0..quick_or_thorough(300, 20_000) {
+        let mut history = History::new(seed);
+        for _ in 0..25 {
+            history.step();
+            history.assert_promises();
+        }
+    }
+}
