@@ -115,6 +115,12 @@ impl Planner<'_> {
             if input.is_in_folder && copies.iter().any(|image| among_inputs.contains_key(image)) {
                 copies.clear();
             }
+            // Views that were only granted on a further copy are no second share, so they do not grow with the first.
+            let newest = copies.last().copied();
+            copies.retain(|image| self.has_gift(*image, user));
+            if copies.is_empty() {
+                copies.extend(newest);
+            }
             copies.into_iter().for_each(|image| _ = selected.entry(image).or_insert(index));
         }
 
