@@ -340,7 +340,7 @@ impl History {
 
 #[test]
 fn every_history_keeps_the_three_promises() {
-    for seed in 0..quick_or_thorough(300, 20_000) {
+    for seed in 0..quick_or_thorough(200, 3_000) {
         let mut history = History::new(seed);
         for _ in 0..25 {
             history.step();

@@ -172,8 +172,14 @@ impl World {
             ImageRightsAction::Grant { user, .. }
             | ImageRightsAction::SetQuota { user, .. }
             | ImageRightsAction::Revoke { user } => {
-                state.rights.extend(balance.map(|balance| (user, balance)));
-                self.notes.extend(balance.map(|balance| ((image, user), balance)));
+                let Some(balance) = balance else { return };
+                // A repeated grant is answered with the balance of its first run, which may be outdated.
+                let is_repeat = matches!(action, ImageRightsAction::Grant { .. })
+                    && state.rights.get(&user).is_some_and(|known| known.granted >= balance.granted);
+                if !is_repeat {
+                    state.rights.insert(user, balance);
+                }
+                self.notes.insert((image, user), balance);
             }
             _ => {}
         }

@@ -81,6 +81,7 @@ Examples:
 
 Closes every version and copy of the photos, and related photos, for the user and all share links with that name. Later \
 commands withhold them until you give them back, e.g. with `client grant IMAGE USER`.
+
 Revocation applies to all future views. The recipient may have saved images that they already opened.")]
 #[command(override_usage = "client revoke [OPTIONS] <IMAGE>... <USER>\n       client revoke [OPTIONS] --all <NAME>")]
 pub struct RevokeArguments {
@@ -93,7 +94,7 @@ pub struct RevokeArguments {
     #[command(flatten)]
     directories: RecursiveArgument,
     /// Revoke every photo of NAME, remove NAME from your albums, and withdraw NAME's links and offers
-    #[arg(long, value_name = "NAME", conflicts_with_all = ["image", "request_id"])]
+    #[arg(short, long, value_name = "NAME", conflicts_with_all = ["image", "request_id"])]
     all: Option<String>,
     #[command(flatten)]
     pub action: PermissionChangeArguments,
