@@ -14,8 +14,7 @@ use image_cloud_image::{
 
 use super::heif_converter::{self, ConversionError};
 use super::photo_decoder::{DecodedPhoto, HeifConverter, decode_photo};
-use super::photos::CaptureTime;
-use super::photos::inputs::capture_time;
+use super::photos::{CaptureTime, capture_time};
 use crate::keystore::OriginalImageHash;
 
 /// The version of an image that a share link serves.

@@ -43,7 +43,10 @@
 //! 10. The client unseals the key and the image, renames the output file, and only then removes the request ID from the
 //!     journal (`sharing/view.rs`).
 
+mod album_record;
+mod album_store;
 pub mod albums;
+mod allowance;
 pub mod audit;
 pub mod batch;
 pub mod closed_links;
@@ -64,6 +67,7 @@ mod photo_decoder;
 pub mod photos;
 mod preview;
 mod registration;
+mod remove_grantee;
 mod seal;
 pub mod seal_batch;
 mod sealed_file;
@@ -76,6 +80,7 @@ mod view_output;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+pub use album_record::{Album, AlbumLink};
 pub use error::SharingError;
 pub use inbox::{DecryptedInboxItem, UploadedBlob};
 pub use lease::{LeaseBatch, ReturnBatch, ViewLeaseReceipt};
@@ -84,6 +89,7 @@ pub use link_image::{LinkImageWarning, ShareLinkImageCopy};
 pub use preview::PreviewMetadata;
 pub(crate) use preview::metadata_offset;
 pub use registration::{RegistrationOptions, check_registration, join, register};
+pub use remove_grantee::RemovedGrantee;
 pub use seal::{ShareOptions, seal_on_node};
 pub use sealed_file::SealedImageFile;
 pub use share::{

@@ -220,6 +220,13 @@ impl CommandError {
     }
 }
 
+pub fn all_withheld_error() -> CommandError {
+    CommandError::new(
+        CliExitCode::Denied,
+        "nothing was given, because every image is withheld; hint: to give them all, add --restore",
+    )
+}
+
 /// Separates a message from its next step.
 const HINT_SEPARATOR: &str = "; hint: ";
 

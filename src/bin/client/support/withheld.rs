@@ -10,7 +10,7 @@ use image_cloud_client::sharing::photos::{WithheldImage, WithheldReason};
 use serde_json::json;
 
 use super::batch::list_names;
-use super::exit_codes::{CliExitCode, CommandError, with_user_flag};
+use super::exit_codes::{CommandError, with_user_flag};
 use super::image_hints::as_argument;
 use super::report::{Report, Reporter, warn};
 
@@ -66,13 +66,6 @@ fn label(image: &WithheldImage) -> String {
         Some(other) => format!("{} (may be the same photo as {other})", image.input),
         None => image.input.clone(),
     }
-}
-
-pub fn all_withheld_error() -> CommandError {
-    CommandError::new(
-        CliExitCode::Denied,
-        "nothing was given, because every image is withheld; hint: to give them all, add --restore",
-    )
 }
 
 pub fn quote(word: &str) -> String {

@@ -7,9 +7,9 @@ use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::user::User;
 use image_cloud_image::seal::sanitize_name;
 
-use super::record::{AlbumRecord, LinkState};
 use crate::keystore::CatalogEntry;
 use crate::sharing::ShareError;
+use crate::sharing::album_record::{AlbumRecord, LinkState};
 use crate::sharing::batch::stem;
 use crate::sharing::photos::entry::{Contents, Route};
 use crate::sharing::photos::plan::AlbumChanges;

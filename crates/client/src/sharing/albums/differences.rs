@@ -10,7 +10,7 @@ use image_cloud_base::units::format::{format_list, pluralize};
 use image_cloud_image::ImageSizeLimits;
 
 use super::context::AlbumContext;
-use super::record::AlbumRecord;
+use crate::sharing::album_record::AlbumRecord;
 use crate::sharing::photos::plan::{AlbumChanges, Command, Difference, Plan};
 use crate::sharing::photos::world::World;
 use crate::sharing::photos::{Photos, WithheldImage};

@@ -19,13 +19,12 @@ use super::world::{Holder, Input};
 use super::{Photos, WithheldImage};
 use crate::api::new_request_id;
 use crate::keystore::CatalogEntry;
-use crate::sharing::albums::AlbumEdit;
 use crate::sharing::batch::{
     BatchError, BatchInputs, BatchRecord, PlannedImage, Scan, ScannedInput, SkipReason, directory_of, file_name,
     id_prefix, read_any_image,
 };
 use crate::sharing::names::fold_name;
-use crate::sharing::{SealedImageFile, ShareError, SharingError, UserSession, time_after};
+use crate::sharing::{SealedImageFile, SharingError, UserSession, time_after};
 
 /// What a command does. A grantee is the name, number or ID of a user or a share link.
 #[derive(Clone, Debug)]
@@ -390,47 +389,6 @@ impl<'a> PermissionChanges<'a> {
                 .collect()
         })
     }
-
-    /// Completes `revoke --all`: removes the grantee from all albums, and withdraws the links and offers.
-    pub async fn remove_grantee(&self) -> Result<RemovedGrantee, ShareError> {
-        let (photos, session) = (&self.photos, self.photos.session);
-        let (holders, albums) = photos.read(|_, world| (world.holders.clone(), world.albums.clone()));
-        let mut removed = RemovedGrantee::default();
-        // The links and offers come first, because an album may be locked by a command that is giving.
-        let links: Vec<_> = holders.keys().filter_map(|id| photos.link(*id)).collect();
-        for link in &links {
-            session.withdraw_share_link(link).await?;
-            removed.links.push(link.number);
-        }
-        for offer in photos.open_offers().await? {
-            if offer.to.is_some_and(|user| holders.contains_key(&user.id)) {
-                session.send_inbox_request(&InboxRequest::Close { number: offer.number }).await?;
-                removed.offers += 1;
-            }
-        }
-        for record in albums {
-            let users =
-                holders.values().filter(|holder| !holder.is_link && record.album.readers.contains_key(&holder.name));
-            let remove: Vec<String> = users.map(|holder| holder.name.clone()).collect();
-            let has_link = links.iter().any(|link| record.state.links.contains_key(&link.id));
-            if has_link || !remove.is_empty() {
-                let edit = AlbumEdit { remove, limits: photos.limits.clone(), ..AlbumEdit::default() };
-                if let Some(failure) = session.edit_album(&record.album.name, &edit, &|_| ()).await?.failures.pop() {
-                    return Err(failure.error);
-                }
-                removed.albums.push(record.album.name);
-            }
-        }
-        Ok(removed)
-    }
-}
-
-/// What `revoke --all` has ended, besides views.
-#[derive(Default)]
-pub struct RemovedGrantee {
-    pub albums: Vec<String>,
-    pub links: Vec<u64>,
-    pub offers: u64,
 }
 
 /// Returns the forms in which a path may be recorded, even if it no longer exists.

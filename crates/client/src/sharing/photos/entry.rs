@@ -7,7 +7,7 @@ use image_cloud_base::id::{ImageId, RequestId, UserId};
 use image_cloud_base::protocol::user::UnixMillis;
 use serde::{Deserialize, Serialize};
 
-use super::relation::CaptureTime;
+use super::capture_time::CaptureTime;
 use crate::keystore::OriginalImageHash;
 use crate::sharing::names::normalize_name;
 

@@ -28,7 +28,7 @@ use crate::sharing::{DecryptedShareLink, SharingError, UserSession};
 /// An owner's photos, as one command sees them.
 pub struct Photos<'a> {
     pub(in crate::sharing) session: &'a UserSession,
-    pub(super) limits: ImageSizeLimits,
+    pub(in crate::sharing) limits: ImageSizeLimits,
     state: Mutex<State>,
     /// The image in each file that was read.
     pub(super) images_at: Mutex<BTreeMap<PathBuf, Option<ImageId>>>,

@@ -2,14 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
-use std::io::Cursor;
 use std::path::{Path, PathBuf, absolute};
 
-use exif::{DateTime, In, Tag, Value};
 use image_cloud_base::id::ImageId;
 
+use super::capture_time::{CaptureTime, capture_time};
 use super::entry::{Contents, Entry, Place};
-use super::relation::CaptureTime;
 use super::world::Input;
 use super::{Photos, see};
 use crate::keystore::CatalogEntry;
@@ -42,21 +40,6 @@ impl Input {
     pub fn of_copy(label: String, entry: &CatalogEntry) -> Input {
         Input { encrypted: Some(entry.image), ..Input::new(label, entry.name.clone(), entry.contents()) }
     }
-}
-
-/// Reads when a photo was taken. A file whose metadata cannot be parsed has no capture time.
-pub fn capture_time(original: &[u8]) -> Option<CaptureTime> {
-    let metadata = exif::Reader::new().read_from_container(&mut Cursor::new(original)).ok()?;
-    let text = |tag| match &metadata.get_field(tag, In::PRIMARY)?.value {
-        Value::Ascii(lines) => lines.first(),
-        _ => None,
-    };
-    // A camera whose clock was never set writes zeros.
-    let mut time = DateTime::from_ascii(text(Tag::DateTimeOriginal)?).ok().filter(|time| time.year > 0)?;
-    if let Some(fraction) = text(Tag::SubSecTimeOriginal) {
-        let _ = time.parse_subsec(fraction);
-    }
-    Some(CaptureTime { second: time.to_string(), nanosecond: time.nanosecond.unwrap_or(0) })
 }
 
 impl Photos<'_> {

@@ -29,6 +29,7 @@
 //! | Act, in steps that can be interrupted and repeated | `executor`, with `step` (pure) |
 
 mod blocks;
+mod capture_time;
 mod change;
 pub(super) mod entry;
 mod executor;
@@ -44,8 +45,8 @@ pub(super) mod step;
 mod tests;
 pub(super) mod world;
 
-pub use change::{AppliedChange, PermissionChange, PermissionChanges, RemovedGrantee};
+pub(super) use capture_time::{CaptureTime, capture_time};
+pub use change::{AppliedChange, PermissionChange, PermissionChanges};
 pub use executor::Photos;
 pub(super) use observe::Detail;
 pub use plan::{WithheldImage, WithheldReason};
-pub(super) use relation::CaptureTime;

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::user::UnixMillis;
 
+use super::capture_time::CaptureTime;
 use super::entry::{Block, Contents, Entry, Gave, Lift, Move, Place, Route};
-use super::relation::{CaptureTime, RelationIndex};
 
 /// Numbers the photos of one [`Record`]. It is never stored.
 pub type PhotoId = usize;
@@ -18,7 +18,7 @@ pub type Holding = (ImageId, UserId);
 pub struct Record {
     versions: BTreeMap<Contents, Version>,
     /// The versions of each photo, oldest first.
-    photos: Vec<Vec<Contents>>,
+    pub(super) photos: Vec<Vec<Contents>>,
     pub latest_at_path: BTreeMap<String, Contents>,
     pub gifts: BTreeMap<Holding, Gift>,
     /// The copy that holds each user's balance of a photo.
@@ -192,23 +192,5 @@ impl Record {
     pub fn balance(&self, contents: &Contents, user: UserId) -> Option<ImageId> {
         let image = *self.balances.get(&(self.photo(contents)?, user))?;
         self.gifts.contains_key(&(image, user)).then_some(image)
-    }
-
-    /// Returns the other photos that are related to any of `photos`. The relation reaches one step, never a chain.
-    pub fn related(&self, photos: &BTreeSet<PhotoId>) -> BTreeSet<PhotoId> {
-        let others: Vec<PhotoId> = (0..self.photos.len()).filter(|other| !photos.contains(other)).collect();
-        if others.is_empty() {
-            return BTreeSet::new();
-        }
-        let index = self.index_of(photos);
-        others.into_iter().filter(|other| !index.related_to(self, *other).is_empty()).collect()
-    }
-
-    pub fn index_of(&self, photos: &BTreeSet<PhotoId>) -> RelationIndex<(), ()> {
-        let mut index = RelationIndex::new();
-        for photo in photos {
-            index.insert(self, *photo, &(), &());
-        }
-        index
     }
 }

@@ -5,35 +5,13 @@
 //!
 //! Each sighting of a photo is filed under some keys, and searches under others, so no two photos are compared.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use serde::{Deserialize, Serialize};
-
+use super::capture_time::CaptureTime;
 use super::entry::Place;
 use super::record::{PhotoId, Record};
 use crate::sharing::names::fold_name;
-
-/// When a photo was taken, by the camera's clock.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct CaptureTime {
-    pub second: String,
-    /// Zero if the file has no fraction of a second.
-    pub nanosecond: u32,
-}
-
-impl CaptureTime {
-    /// Whether the time identifies a photo. Scanners and bursts give the same whole second to many.
-    pub fn is_exact(&self) -> bool {
-        self.nanosecond != 0
-    }
-
-    /// Some editors drop the fraction, so a missing one is no difference.
-    pub fn differs_from(&self, other: &CaptureTime) -> bool {
-        let are_both_exact = self.is_exact() && other.is_exact();
-        if are_both_exact { self != other } else { self.second != other.second }
-    }
-}
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Key {
@@ -69,6 +47,26 @@ impl<K: Ord + Clone, V: Clone> RelationIndex<K, V> {
             return BTreeMap::new();
         }
         keys(record, photo, search_keys).iter().filter_map(|key| self.0.get(key)).flatten().collect()
+    }
+}
+
+impl Record {
+    pub fn index_of(&self, photos: &BTreeSet<PhotoId>) -> RelationIndex<(), ()> {
+        let mut index = RelationIndex::new();
+        for photo in photos {
+            index.insert(self, *photo, &(), &());
+        }
+        index
+    }
+
+    /// Returns the other photos that are related to any of `photos`. The relation reaches one step, never a chain.
+    pub fn related(&self, photos: &BTreeSet<PhotoId>) -> BTreeSet<PhotoId> {
+        let others: Vec<PhotoId> = (0..self.photos.len()).filter(|other| !photos.contains(other)).collect();
+        if others.is_empty() {
+            return BTreeSet::new();
+        }
+        let index = self.index_of(photos);
+        others.into_iter().filter(|other| !index.related_to(self, *other).is_empty()).collect()
     }
 }
 

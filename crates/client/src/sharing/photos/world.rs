@@ -7,12 +7,12 @@ use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::rights::{ImageRightsAction, UnwrappedAccessTerms, ViewBalance};
 use image_cloud_base::protocol::user::UnixMillis;
 
+use super::capture_time::CaptureTime;
 use super::entry::{Contents, Place, Scope};
 use super::record::{Holding, PhotoId, Record};
-use super::relation::CaptureTime;
 use crate::keystore::CatalogEntry;
-use crate::sharing::albums::permission::Permission;
-use crate::sharing::albums::record::{Access, AlbumRecord};
+use crate::sharing::album_record::{Access, AlbumRecord};
+use crate::sharing::allowance::Permission;
 use crate::sharing::batch::id_prefix;
 use crate::sharing::names::{fold_name, normalize_name};
 
@@ -51,7 +51,7 @@ pub struct World {
     pub holders: BTreeMap<UserId, Holder>,
     /// The observed copies. `None` means that nobody can ever open one again.
     pub states: BTreeMap<ImageId, Option<CopyState>>,
-    /// See `albums/permission.rs`.
+    /// See `allowance.rs`.
     pub notes: BTreeMap<Holding, ViewBalance>,
     /// The offers and link copies whose stored image the cluster has lost.
     pub lost: BTreeSet<Holding>,

@@ -17,11 +17,11 @@ use parking_lot::Mutex;
 
 use super::request::SourceContents;
 use super::{ImageSource, ShareError, ShareFailure, ShareWarning, SharedImage, Sharer, blocking};
-use crate::sharing::albums::record::AlbumRecord;
+use crate::sharing::album_record::AlbumRecord;
 use crate::sharing::output_file::OutputDestination;
 use crate::sharing::photos::Photos;
+use crate::sharing::photos::capture_time;
 use crate::sharing::photos::entry::{Contents, Place};
-use crate::sharing::photos::inputs::capture_time;
 use crate::sharing::photos::plan::{Delivery, Plan, Target};
 use crate::sharing::photos::record::Holding;
 use crate::sharing::photos::step::Step;

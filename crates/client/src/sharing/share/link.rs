@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use super::request::SourceContents;
 use super::{Execution, LinkChange, LinkRecipient, ShareError, ShareWarning, SharedLink, Sharer, blocking};
-use crate::sharing::albums::permission::Allowance;
+use crate::sharing::allowance::Allowance;
 use crate::sharing::names::fold_name;
 use crate::sharing::photos::plan::{LinkCopy, LinkUpdate};
 use crate::sharing::photos::step::{Step, Views};

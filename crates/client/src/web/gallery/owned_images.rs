@@ -21,7 +21,7 @@ use super::withheld::{describe_withheld, list_briefly};
 use super::{GalleryAppState, JsonResult, api_error, display_name, modified_at};
 use crate::api::new_request_id;
 use crate::keystore::{CatalogEntry, OriginalImageHash};
-use crate::sharing::albums::Album;
+use crate::sharing::Album;
 use crate::sharing::closed_links::{ClosedLinks, closed_links};
 use crate::sharing::photos::{AppliedChange, PermissionChange, PermissionChanges};
 use crate::sharing::{DecryptedShareLink, SharingError, UserNames};

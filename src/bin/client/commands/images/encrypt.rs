@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use crate::support::batch::list_names;
 use crate::support::cluster_selection::ClusterConnectionArguments;
-use crate::support::exit_codes::{CommandError, insert_before_hints};
+use crate::support::exit_codes::{CommandError, all_withheld_error, insert_before_hints};
 use crate::support::image_arguments::InputImagesArgument;
 use crate::support::image_batch::{ImageBatch, Planner, notify_resuming};
 use crate::support::image_hints::encrypted_image_hints;
@@ -25,9 +25,7 @@ use crate::support::image_job::{ImageEncodingArgument, ImageOutputArguments, Wri
 use crate::support::recipients::{RecipientQuotas, merge_recipients, parse_recipients};
 use crate::support::report::{Report, Reporter, notify, warn};
 use crate::support::user_identity::KeyUnlockArguments;
-use crate::support::withheld::{
-    RestoreArgument, all_withheld_error, expires_flag, input_argument, quote, recipient_flag, report_withheld,
-};
+use crate::support::withheld::{RestoreArgument, expires_flag, input_argument, quote, recipient_flag, report_withheld};
 
 const DEFAULT_OUTPUT: &str = "encrypted_lsb_image.png";
 /// The verb in the summary that is printed after several images.

@@ -20,13 +20,13 @@ use crate::commands::sharing::inbox_selection::{InboxItemsArgument, describe_ite
 use crate::commands::sharing::lost_images::warn_about_lost_images;
 use crate::support::batch::Batch;
 use crate::support::cluster_selection::ClusterConnectionArguments;
-use crate::support::exit_codes::{CliExitCode, CommandError, with_user_flag};
+use crate::support::exit_codes::{CliExitCode, CommandError, all_withheld_error, with_user_flag};
 use crate::support::image_arguments::InputImagesArgument;
 use crate::support::image_batch::Planner;
 use crate::support::output::{OutputFormat, json_line, print_line};
 use crate::support::report::{Reporter, notify};
 use crate::support::user_identity::UserIdentityArguments;
-use crate::support::withheld::{RestoreArgument, all_withheld_error, report_withheld};
+use crate::support::withheld::{RestoreArgument, report_withheld};
 
 /// Arguments shared by the inbox commands.
 #[derive(Clone, Debug, clap::Args)]

@@ -7,23 +7,37 @@ use std::time::Duration;
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::units::format::pluralize;
+use image_cloud_client::sharing::RemovedGrantee;
 use image_cloud_client::sharing::SharingError;
 use image_cloud_client::sharing::batch::{BatchError, PlannedImage};
 use image_cloud_client::sharing::photos::{
-    AppliedChange, PermissionChange, PermissionChanges, RemovedGrantee, WithheldImage, WithheldReason,
+    AppliedChange, PermissionChange, PermissionChanges, WithheldImage, WithheldReason,
 };
 use serde_json::json;
 
-use super::permissions::PermissionChangeArguments;
 use super::view::format_views_left;
 use crate::support::batch::list_names;
 use crate::support::cluster_selection::ClusterConnectionArguments;
-use crate::support::exit_codes::{CliExitCode, CommandError, with_user_flag};
+use crate::support::exit_codes::{CliExitCode, CommandError, all_withheld_error, with_user_flag};
 use crate::support::image_arguments::ImagePaths;
 use crate::support::image_batch::{ImageBatch, Planner, notify_resuming};
 use crate::support::output::{OutputFormat, TableLayout, format_date};
 use crate::support::report::{Report, Reporter, notify, warn};
-use crate::support::withheld::{all_withheld_error, input_argument, quote, report_withheld};
+use crate::support::user_identity::UserIdentityArguments;
+use crate::support::withheld::{input_argument, quote, report_withheld};
+
+/// Flags shared by the commands that change permissions.
+#[derive(Clone, Debug, clap::Args)]
+pub struct PermissionChangeArguments {
+    #[command(flatten)]
+    pub user: UserIdentityArguments,
+    /// Idempotency key, 32 hex digits: a request with the same ID is applied only once [default: random]
+    #[arg(long, value_name = "ID")]
+    pub request_id: Option<RequestId>,
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t)]
+    pub output: OutputFormat,
+}
 
 /// The verb of a batch's summary, e.g. "changed permissions for all 3 images".
 pub const SUMMARY_VERB: &str = "changed permissions for";

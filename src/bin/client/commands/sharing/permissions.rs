@@ -3,14 +3,15 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::rights::{ImageRightsAction, MAX_VIEWS};
 use image_cloud_base::units::parse::{integer_parser, parse_duration};
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::sharing::batch::PlannedImage;
 use image_cloud_client::sharing::photos::PermissionChange;
 
-use super::permission_command::{PermissionCommand, SUMMARY_VERB, check_request_id, request_error};
+use super::permission_command::{
+    PermissionChangeArguments, PermissionCommand, SUMMARY_VERB, check_request_id, request_error,
+};
 use crate::commands::sharing::view::format_views_left;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::confirm::confirm;
@@ -18,22 +19,7 @@ use crate::support::exit_codes::CommandError;
 use crate::support::image_arguments::RecursiveArgument;
 use crate::support::image_arguments::{EncryptedImagesArgument, ImagePaths, ImagesAndUserArgument};
 use crate::support::image_batch::Planner;
-use crate::support::output::OutputFormat;
-use crate::support::user_identity::UserIdentityArguments;
 use crate::support::withheld::RestoreArgument;
-
-/// Flags shared by the commands that change permissions.
-#[derive(Clone, Debug, clap::Args)]
-pub struct PermissionChangeArguments {
-    #[command(flatten)]
-    pub user: UserIdentityArguments,
-    /// Idempotency key, 32 hex digits: a request with the same ID is applied only once [default: random]
-    #[arg(long, value_name = "ID")]
-    pub request_id: Option<RequestId>,
-    /// Output format
-    #[arg(short, long, value_enum, default_value_t)]
-    pub output: OutputFormat,
-}
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\

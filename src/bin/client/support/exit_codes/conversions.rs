@@ -15,9 +15,9 @@ use image_cloud_client::sharing::{ShareError, SharingError};
 use image_cloud_client::{ClientError, JobError, NodeRequestError};
 use image_cloud_image::ImageError;
 
+use super::all_withheld_error;
 use super::{CliExitCode, CommandError, exit_for_io, insert_before_hints};
 use crate::support::image_hints::{input_name, labeled_image_hint};
-use crate::support::withheld::all_withheld_error;
 
 impl CommandError {
     fn from_request_error(error: &NodeRequestError, message: String) -> Self {

@@ -9,8 +9,8 @@ use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::user::UnixMillis;
 
 use super::Planner;
-use crate::sharing::albums::permission::Allowance;
-use crate::sharing::albums::record::{AlbumRecord, LinkState};
+use crate::sharing::album_record::{AlbumRecord, LinkState};
+use crate::sharing::allowance::Allowance;
 use crate::sharing::names::fold_name;
 use crate::sharing::photos::entry::{Block, Contents, Entry, Gave, Route, Scope};
 use crate::sharing::photos::record::Holding;

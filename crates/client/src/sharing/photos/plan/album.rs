@@ -12,7 +12,7 @@ use image_cloud_image::PreviewKind;
 use super::give::{Deliveries, Wish, delivery, number_of_other_routes};
 use super::{Difference, Planner, Target, Verdict, WithheldImage, WithheldReason};
 use crate::sharing::LinkRecipient;
-use crate::sharing::albums::record::AlbumRecord;
+use crate::sharing::album_record::AlbumRecord;
 use crate::sharing::names::fold_name;
 use crate::sharing::photos::entry::{Block, Contents, Entry, Gave, Lift, Place, Route, Scope};
 use crate::sharing::photos::record::PhotoId;

@@ -3,7 +3,7 @@
 use image_cloud_base::protocol::user::UnixMillis;
 
 use super::{Difference, Planner};
-use crate::sharing::albums::permission::Allowance;
+use crate::sharing::allowance::Allowance;
 use crate::sharing::photos::record::Holding;
 use crate::sharing::photos::step::{Step, Views};
 

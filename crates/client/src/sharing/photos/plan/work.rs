@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::EncryptTerms;
 use crate::sharing::LinkRecipient;
-use crate::sharing::albums::record::AlbumRecord;
+use crate::sharing::album_record::AlbumRecord;
 use crate::sharing::photos::entry::{Entry, Gave};
 use crate::sharing::photos::record::Holding;
 use crate::sharing::photos::step::{Step, Views};

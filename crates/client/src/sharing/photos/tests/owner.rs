@@ -8,9 +8,9 @@ use image_cloud_base::protocol::rights::{ImageRightsAction, UnwrappedAccessTerms
 use image_cloud_base::protocol::user::UnixMillis;
 
 use crate::keystore::CatalogEntry;
-use crate::sharing::albums::Album;
-use crate::sharing::albums::permission::Allowance;
-use crate::sharing::albums::record::AlbumRecord;
+use crate::sharing::Album;
+use crate::sharing::album_record::AlbumRecord;
+use crate::sharing::allowance::Allowance;
 use crate::sharing::photos::entry::{Contents, Entry, Place, Scope};
 use crate::sharing::photos::plan::{AlbumChanges, Command, Delivery, Expiry, Plan, Target, ViewsChange, plan};
 use crate::sharing::photos::record::{Holding, Record};

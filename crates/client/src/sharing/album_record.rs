@@ -11,10 +11,33 @@ use std::path::{Path, PathBuf};
 
 use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_image::PreviewKind;
 use serde::{Deserialize, Serialize};
 
-use super::permission::Allowance;
-use super::{Album, AlbumLink};
+use super::allowance::Allowance;
+
+/// A named set of images.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Album {
+    pub name: String,
+    pub pictures: BTreeSet<ImageId>,
+    /// The recipients and their view quota per image.
+    pub readers: BTreeMap<String, u64>,
+    /// The album's share links, by number.
+    pub links: BTreeMap<u64, AlbumLink>,
+    /// The kind of preview that recipients see before opening an image.
+    #[serde(default)]
+    pub preview: Option<PreviewKind>,
+}
+
+/// A share link to an album.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AlbumLink {
+    /// The view quota per image, or `None` for unlimited views.
+    pub(crate) views: Option<u64>,
+    /// The images added to the link so far.
+    pub(crate) pictures: BTreeSet<ImageId>,
+}
 
 /// A recipient's name and an image.
 pub type Access = (String, ImageId);

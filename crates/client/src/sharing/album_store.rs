@@ -10,8 +10,7 @@ use image_cloud_base::config::secrets::SecretsError;
 use image_cloud_base::id::UserId;
 use serde::Deserialize;
 
-use super::Album;
-use super::record::{Access, AlbumRecord, AlbumState};
+use super::album_record::{Access, Album, AlbumRecord, AlbumState};
 use crate::keystore::{Records, UserIdentity, is_hex_name, read_record};
 use crate::sharing::names::fold_name;
 
@@ -187,7 +186,7 @@ mod tests {
 
     use super::*;
     use crate::keystore::KeyStore;
-    use crate::sharing::albums::AlbumLink;
+    use crate::sharing::AlbumLink;
 
     #[test]
     fn album_files_are_compatible_with_the_released_format() {

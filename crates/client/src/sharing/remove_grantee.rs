@@ -1,0 +1,50 @@
+//! Ends what `revoke --all` ends besides views.
+
+use image_cloud_base::protocol::inbox::InboxRequest;
+
+use super::ShareError;
+use super::albums::AlbumEdit;
+use super::photos::PermissionChanges;
+
+/// What `revoke --all` has ended, besides views.
+#[derive(Default)]
+pub struct RemovedGrantee {
+    pub albums: Vec<String>,
+    pub links: Vec<u64>,
+    pub offers: u64,
+}
+
+impl PermissionChanges<'_> {
+    /// Completes `revoke --all`: removes the grantee from all albums, and withdraws the links and offers.
+    pub async fn remove_grantee(&self) -> Result<RemovedGrantee, ShareError> {
+        let (photos, session) = (&self.photos, self.photos.session);
+        let (holders, albums) = photos.read(|_, world| (world.holders.clone(), world.albums.clone()));
+        let mut removed = RemovedGrantee::default();
+        // The links and offers come first, because an album may be locked by a command that is giving.
+        let links: Vec<_> = holders.keys().filter_map(|id| photos.link(*id)).collect();
+        for link in &links {
+            session.withdraw_share_link(link).await?;
+            removed.links.push(link.number);
+        }
+        for offer in photos.open_offers().await? {
+            if offer.to.is_some_and(|user| holders.contains_key(&user.id)) {
+                session.send_inbox_request(&InboxRequest::Close { number: offer.number }).await?;
+                removed.offers += 1;
+            }
+        }
+        for record in albums {
+            let users =
+                holders.values().filter(|holder| !holder.is_link && record.album.readers.contains_key(&holder.name));
+            let remove: Vec<String> = users.map(|holder| holder.name.clone()).collect();
+            let has_link = links.iter().any(|link| record.state.links.contains_key(&link.id));
+            if has_link || !remove.is_empty() {
+                let edit = AlbumEdit { remove, limits: photos.limits.clone(), ..AlbumEdit::default() };
+                if let Some(failure) = session.edit_album(&record.album.name, &edit, &|_| ()).await?.failures.pop() {
+                    return Err(failure.error);
+                }
+                removed.albums.push(record.album.name);
+            }
+        }
+        Ok(removed)
+    }
+}
