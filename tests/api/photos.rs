@@ -230,3 +230,15 @@ async fn gallery_closes_every_version_and_withholds_an_upload() {
     gallery.post(&format!("give?{image_and_bob}"), Vec::new()).await;
     assert_eq!(open_views(&fixture).await, [1]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn edit_that_is_not_shared_widens_nothing_and_says_why() {
+    let fixture = start().await;
+    alice(&fixture, "share @trip/a.png --to bob=3").await;
+    save(&fixture, "trip/a.png", &test_png(3));
+    for command in ["grant @trip/a.png bob --views 1", "quota @trip/a.png bob --views 5", "expire @trip/a.png --never"]
+    {
+        let output = fixture.run_expecting(3, &format!("{command} --user alice")).await;
+        assert!(output.contains("this version is not shared"), "{command}: {output}");
+    }
+}

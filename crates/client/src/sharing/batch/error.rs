@@ -53,6 +53,12 @@ pub enum BatchError {
 
     #[error("{} was encrypted more than once; hint: specify one of {}", .path.display(), .copies.join(", "))]
     AmbiguousOriginal { path: PathBuf, copies: Vec<String> },
+    #[error(
+        "{} was edited, and this version is not shared; hint: share it first, which moves the remaining views to it, \
+         or name the earlier version by its ID from `client images`",
+        .path.display()
+    )]
+    UnsharedEdit { path: PathBuf },
     #[error("{name} is an image, not a user; hint: specify the user as the last argument, after all images")]
     ImageAsUser { name: String },
     #[error(

@@ -268,6 +268,9 @@ impl<'a> PermissionChanges<'a> {
         for (index, &entry) in entries.iter().enumerate() {
             match self.plan.unmatched.get(&index) {
                 None => scan.mark_handled(entry),
+                Some(Unmatched::NotEncrypted) if self.is_unshared_edit(&self.inputs[index]) => {
+                    scan.fail(entry, BatchError::UnsharedEdit { path: self.inputs[index].label.clone().into() });
+                }
                 Some(Unmatched::NotEncrypted) => {}
                 Some(Unmatched::Lapsed) => scan.skip(entry, SkipReason::Closed),
                 Some(Unmatched::NotInLink) if selects_nothing => return Err(BatchError::NotInLink { name }),
@@ -288,6 +291,13 @@ impl<'a> PermissionChanges<'a> {
         }
         scan.replace_images(self.plan.changes.iter().map(|change| self.planned_image(change)).collect());
         Ok(())
+    }
+
+    /// Whether the owner has named an original of which only other versions have copies.
+    fn is_unshared_edit(&self, input: &Input) -> bool {
+        let has_copies =
+            self.photos.read(|record, world| !world.copies_of(record, &record.photos_of([&input.contents])).is_empty());
+        has_copies && !input.is_in_folder
     }
 
     fn planned_image(&self, change: &Change) -> PlannedImage {

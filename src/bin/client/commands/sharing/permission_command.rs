@@ -148,7 +148,11 @@ impl PermissionCommand<'_> {
         if !has_results && !has_failed.get() && changes.withheld().is_empty() {
             notify(match self.change.grantee() {
                 Some(grantee) if self.change.takes_away() => format!("{grantee} had no access to take away"),
-                _ => "no copy that can still open was changed".to_owned(),
+                _ => {
+                    "no copy that can still open was changed; hint: to extend an edited photo's earlier version, name \
+                      it by its ID from `client images`"
+                        .to_owned()
+                }
             });
         }
     }

@@ -269,9 +269,10 @@ impl From<BatchError> for CommandError {
             }
             BatchError::Unreadable { source, .. } | BatchError::UnreadableFolder { source, .. } => exit_for_io(&source),
             BatchError::TooLarge { .. } | BatchError::AlreadySealed { .. } => CliExitCode::Failure,
-            BatchError::Moved { .. } | BatchError::UnknownId { .. } | BatchError::NotInLink { .. } => {
-                CliExitCode::NotFound
-            }
+            BatchError::Moved { .. }
+            | BatchError::UnknownId { .. }
+            | BatchError::UnsharedEdit { .. }
+            | BatchError::NotInLink { .. } => CliExitCode::NotFound,
             BatchError::ModifiedRecord { .. } => CliExitCode::Corrupt,
             BatchError::NotTheOwner => CliExitCode::Denied,
             BatchError::NoImages { .. }
