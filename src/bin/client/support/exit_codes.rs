@@ -223,7 +223,8 @@ impl CommandError {
 pub fn all_withheld_error() -> CommandError {
     CommandError::new(
         CliExitCode::Denied,
-        "nothing was given, because every image is withheld; hint: to give them all, add --restore",
+        "nothing was given, because every image is withheld; hint: to give them all, add --restore; an expired \
+         copy needs a later `client expire`",
     )
 }
 
