@@ -1,4 +1,4 @@
-//! A share link's thumbnails, expiry and views follow its edits.
+//! A share link's thumbnails, images and expiry follow its edits.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -26,7 +26,7 @@ async fn disclosed_thumbnails(link: &ShareLinkClient) -> Vec<Vec<u8>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn edits_change_thumbnails_views_and_expiry() {
+async fn edits_change_thumbnails_images_and_expiry() {
     let fixture = SharingFixture::start(&["alice"]).await;
     let (alice, limits) = (open_session(&fixture, "alice").await, ImageSizeLimits::default());
     let copies =
@@ -49,18 +49,18 @@ async fn edits_change_thumbnails_views_and_expiry() {
         [(Some(3), None, None), (Some(5), blurred, blurred), (None, blurred, Some(PreviewKind::Sharp))]
     {
         let mut editor = alice.edit_share_link(&link, None).await.unwrap();
-        editor.set_views(views);
+        editor.set_view_limit(views);
         editor.set_preview(preview);
         editor.commit().await.unwrap();
         assert_eq!(disclosed_thumbnails(&visitor).await, Vec::from_iter(shown.map(thumbnail)));
-        assert_eq!(remaining_views(&visitor.status().await.unwrap()), [views.unwrap_or(MAX_VIEWS); 2]);
+        assert_eq!(remaining_views(&visitor.status().await.unwrap()), [MAX_VIEWS; 2]);
     }
 
     let mut overtaken = alice.edit_share_link(&link, None).await.unwrap();
     let mut editor = alice.edit_share_link(&link, None).await.unwrap();
     let [(removed, _), (kept, _)] = editor.images().try_into().unwrap();
     let removed_blob = visitor.list().await["pictures"][0]["file"].as_str().unwrap().to_owned();
-    editor.remove(removed);
+    editor.retain(|image| image != removed);
     assert_eq!([999, 1_000].map(|count| editor.check_room(count).is_ok()), [true, false]);
     editor.set_expiry(UnixMillis(until.0 + 1)).unwrap();
     editor.commit().await.unwrap();

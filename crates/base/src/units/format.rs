@@ -25,6 +25,15 @@ pub fn format_list(items: impl IntoIterator<Item = impl ToString>) -> String {
     }
 }
 
+/// Joins the first few names, and counts the others.
+pub fn list_names(names: &[String]) -> String {
+    // About two lines of a terminal.
+    const MAX_LISTED_NAMES: usize = 5;
+    let (listed, others) = names.split_at(names.len().min(MAX_LISTED_NAMES));
+    let listed = listed.join(", ");
+    if others.is_empty() { listed } else { format!("{listed} and {} more", others.len()) }
+}
+
 /// Formats a byte size, e.g. `312 KiB`.
 pub fn format_size(bytes: u64) -> String {
     match bytes {

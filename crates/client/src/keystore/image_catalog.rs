@@ -112,7 +112,7 @@ impl UserIdentity {
     /// and revoking again may require the header.
     pub(crate) fn retire_catalog_entry(&self, image: ImageId) -> Result<(), SecretsError> {
         let Some(entry) = self.catalog_entry(image)? else { return Ok(()) };
-        self.save_retired_entry(&entry)?;
+        self.directory.child(RETIRED_DIRECTORY)?.write(&image.to_string(), &encode_entry(entry))?;
         self.directory.child(CATALOG_DIRECTORY)?.remove(&image.to_string())
     }
 
@@ -125,11 +125,6 @@ impl UserIdentity {
             }
         }
         None
-    }
-
-    fn save_retired_entry(&self, entry: &CatalogEntry) -> Result<(), SecretsError> {
-        let json = encode_entry(entry.clone());
-        self.directory.child(RETIRED_DIRECTORY)?.write(&entry.image.to_string(), &json)
     }
 
     /// Returns all of the user's catalog entries.

@@ -53,6 +53,11 @@ impl UserIdentity {
         Records { readable: readable.into_iter().map(|record| record.album).collect(), error }
     }
 
+    #[doc(hidden)]
+    pub fn readable_album(&self, name: &str) -> Option<Album> {
+        self.find_album(name).ok().filter(|stored| stored.exists).map(|stored| stored.record.album)
+    }
+
     /// Returns the readable tombstones.
     pub(in crate::sharing) fn deleted_album_records(&self) -> Vec<AlbumRecord> {
         let names = self.record_names(ALBUMS_DIRECTORY).unwrap_or_default();

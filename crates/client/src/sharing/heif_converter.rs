@@ -1,7 +1,7 @@
 //! Converts HEIC and AVIF files with an installed program, so that the build needs no video codec.
 
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Once;
@@ -15,6 +15,8 @@ use image_cloud_base::platform::process::threads::explain_limit;
 use image_cloud_base::time::now;
 use image_cloud_image::HeifFile;
 use thiserror::Error;
+
+use super::batch::read_first_bytes;
 
 /// A 200-megapixel photo takes about 20 s.
 const CONVERSION_TIMEOUT: Duration = Duration::from_secs(180);
@@ -100,12 +102,12 @@ fn wait_for_output(
     let Some(status) = wait_or_kill(child, timeout)? else {
         return Err(ConversionError::Failed(format!("{program} timed out after {} s", timeout.as_secs())));
     };
-    if let Ok(converted) = read_at_most(output_path, MAX_OUTPUT_BYTES)
+    if let Ok(converted) = read_first_bytes(output_path, MAX_OUTPUT_BYTES)
         && status.success()
     {
         return Ok(converted);
     }
-    let stderr = read_at_most(log_path, MAX_LOG_BYTES)?;
+    let stderr = read_first_bytes(log_path, MAX_LOG_BYTES)?;
     let reason = last_line(&stderr).unwrap_or_else(|| status.to_string());
     Err(ConversionError::Failed(format!("{program} reported \"{reason}\"")))
 }
@@ -122,12 +124,6 @@ fn wait_or_kill(mut child: Child, timeout: Duration) -> io::Result<Option<ExitSt
     child.kill()?;
     child.wait()?;
     Ok(None)
-}
-
-fn read_at_most(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
-    let mut contents = Vec::new();
-    File::open(path)?.take(max_bytes).read_to_end(&mut contents)?;
-    Ok(contents)
 }
 
 /// Returns the last line of a log, made safe for a terminal.

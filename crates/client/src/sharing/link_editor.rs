@@ -4,8 +4,7 @@
 //! *manifest*, which the protocol calls the `list`, is an encrypted blob with the images' names and keys
 //! (`link_manifest.rs`).
 //!
-//! One write can add and remove images, and change the link's expiry and views. A removed image's manifest entry is
-//! *erased* (blanked) until the commit drops it. Links that release 0.2.0 edited were published with such entries.
+//! One write can add and remove images, and change the link's expiry.
 //!
 //! The ledger counts a link's views as it does a user's, so a link's ID is a `UserId`. Unlimited views are stored as
 //! `MAX_VIEWS`. The protocol calls a link's images its `pictures`.
@@ -53,14 +52,12 @@ pub struct ShareLinkEditor<'a> {
     thumbnail_seed: ThumbnailSeed,
     /// The link before the edit, or `None` for a new link.
     published: Option<PublishedLink>,
-    /// The edited manifest, without the added images. Removed images are erased.
+    /// The edited manifest, without the added images.
     manifest: ShareLinkManifest,
     added: Mutex<Vec<AddedImage>>,
     until: UnixMillis,
     /// The views of each added image. `None` means unlimited.
     views: Option<u64>,
-    /// Whether the commit also sets the remaining views of the link's existing images to `views`.
-    resets_views: bool,
 }
 
 struct PublishedLink {
@@ -83,11 +80,6 @@ struct AddedImage {
 #[non_exhaustive]
 pub struct ShareLinkLimits {
     pub max_images: usize,
-}
-
-/// Checks that one link can hold `count` images.
-pub(super) fn check_link_size(count: usize) -> Result<(), SharingError> {
-    if count > MAX_IMAGES_PER_EDITABLE_LINK { Err(SharingError::LargeLink { have: count }) } else { Ok(()) }
 }
 
 /// The result of [`ShareLinkEditor::commit`].
@@ -119,7 +111,6 @@ impl UserSession {
             added: Mutex::default(),
             until: options.until,
             views: options.views,
-            resets_views: false,
         })
     }
 
@@ -155,6 +146,8 @@ impl UserSession {
             Some(manifest) => manifest.clone(),
             None => self.empty_manifest(link.name.clone().unwrap_or_default()),
         };
+        // Release 0.2.0 kept the entry of a removed image, without its key.
+        manifest.images.retain(|entry| !entry.key.is_empty());
         let thumbnail_seed = self.recover_or_replace_thumbnail_seed(&mut manifest)?;
 
         Ok(ShareLinkEditor {
@@ -171,7 +164,6 @@ impl UserSession {
             manifest,
             added: Mutex::default(),
             views,
-            resets_views: false,
         })
     }
 
@@ -233,21 +225,18 @@ impl ShareLinkEditor<'_> {
         self.secret.id()
     }
 
-    fn is_new(&self) -> bool {
-        self.published.is_none()
-    }
-
     /// Returns the ID and name of each image that the link has after the commit.
     pub fn images(&self) -> Vec<(ImageId, String)> {
         let added = self.added.lock();
-        let entries = self.manifest.listed_images().chain(added.iter().map(|added| &added.manifest_entry));
+        let entries = self.manifest.images.iter().chain(added.iter().map(|added| &added.manifest_entry));
         entries.map(|entry| (entry.image, entry.name.clone())).collect()
     }
 
     /// Checks that the link has room for more images.
     pub fn check_room(&self, additional: usize) -> Result<(), SharingError> {
-        let count = self.manifest.listed_images().count() + self.added.lock().len();
-        check_link_size(count.saturating_add(additional))
+        let count = self.manifest.images.len() + self.added.lock().len();
+        let have = count.saturating_add(additional);
+        if have > MAX_IMAGES_PER_EDITABLE_LINK { Err(SharingError::LargeLink { have }) } else { Ok(()) }
     }
 
     pub fn set_title(&mut self, title: Option<&str>) {
@@ -268,34 +257,17 @@ impl ShareLinkEditor<'_> {
         Ok(())
     }
 
-    /// Sets the remaining views of every image that is not revoked. `None` means unlimited.
-    pub fn set_views(&mut self, views: Option<u64>) {
-        self.set_view_limit(views);
-        self.resets_views = true;
-    }
-
     /// Sets the views of the images that are added, and whether the page counts views. Changes no balance.
-    pub(super) fn set_view_limit(&mut self, views: Option<u64>) {
-        let is_limited = views.is_some();
+    pub fn set_view_limit(&mut self, views: Option<u64>) {
         for entry in &mut self.manifest.images {
-            if !entry.is_erased() {
-                entry.is_counted = is_limited;
-            }
+            entry.is_counted = views.is_some();
         }
         self.views = views;
     }
 
-    pub fn remove(&mut self, image: ImageId) {
-        self.retain(|other| other != image);
-    }
-
     /// Removes every image for which `keep` returns false.
     pub fn retain(&mut self, keep: impl Fn(ImageId) -> bool) {
-        for entry in &mut self.manifest.images {
-            if !keep(entry.image) {
-                entry.erase();
-            }
-        }
+        self.manifest.images.retain(|entry| keep(entry.image));
         self.added.get_mut().retain(|added| keep(added.manifest_entry.image));
     }
 
@@ -361,14 +333,21 @@ impl ShareLinkEditor<'_> {
         self.revoke_removed_images().await?;
         // Concurrent calls of `add` may together have exceeded the limit, so check the images that are already added.
         self.check_room(0)?;
-        self.prepare_view_reset().await?;
         let removed = self.removed_images();
         let (ledger_images, catalog_records) = self.finish_manifest();
 
         if let Some(published) = &self.published
             && !self.differs_from(published)
         {
-            return Ok(self.unchanged_result(published));
+            // Only the response to publishing says whether the link is public, so infer it. A node without a configured
+            // public address uses a loopback URL.
+            let address = published.base_url.clone();
+            let is_public = !address.starts_with("http://127.0.0.1:");
+            return Ok(self.commit_result(CreateShareLinkResponse {
+                number: published.link.number,
+                address,
+                is_public,
+            }));
         }
         // The added images open as soon as they are published, so record them first. They can then be revoked even if
         // this call is interrupted.
@@ -389,7 +368,6 @@ impl ShareLinkEditor<'_> {
 
     /// Brings the manifest into the form to publish. Returns what the ledger and the catalog need of the added images.
     fn finish_manifest(&mut self) -> (Vec<ShareLinkImage>, Vec<CatalogEntry>) {
-        self.manifest.images.retain(|entry| !entry.is_erased());
         let mut added = std::mem::take(self.added.get_mut());
         // Concurrent uploads finish in any order, so sort the images by name.
         added.sort_by(|a, b| a.manifest_entry.name.cmp(&b.manifest_entry.name));
@@ -397,7 +375,7 @@ impl ShareLinkEditor<'_> {
         let mut ledger_images = Vec::new();
         let mut catalog_records = Vec::new();
         for AddedImage { manifest_entry, ledger_image, catalog_record } in added {
-            // `set_views` may have changed the views since the image was added.
+            // `set_view_limit` may have changed the views since the image was added.
             self.manifest.images.push(ManifestImageEntry { is_counted: self.views.is_some(), ..manifest_entry });
             ledger_images.push(ledger_image);
             catalog_records.push(catalog_record);
@@ -410,7 +388,7 @@ impl ShareLinkEditor<'_> {
     fn differs_from(&self, published: &PublishedLink) -> bool {
         let has_new_manifest = published.manifest.as_ref() != Some(&self.manifest);
         let has_new_expiry = self.until != published.link.until;
-        has_new_manifest || has_new_expiry || self.resets_views
+        has_new_manifest || has_new_expiry
     }
 
     /// Uploads the manifest and submits the link to the ledger.
@@ -436,18 +414,15 @@ impl ShareLinkEditor<'_> {
             note: session.seal_note(&self.secret, &manifest)?,
         };
         let previous_list = self.published.as_ref().map(|published| published.manifest_hash);
-        let change = ShareLinkChange { previous_list, removed, resets_views: self.resets_views };
+        let change = ShareLinkChange { previous_list, removed, resets_views: false };
         Ok(session.cluster.put_share_link(signer, &PutShareLinkRequest { link, change }).await?)
     }
 
     /// Returns the images that the link has in the ledger, but not after the commit.
     fn removed_images(&self) -> Vec<ImageId> {
-        let retained: BTreeSet<ImageId> = self.manifest.listed_images().map(|entry| entry.image).collect();
-        let mut all: BTreeSet<ImageId> = self.manifest.images.iter().map(|entry| entry.image).collect();
-        if let Some(published) = &self.published {
-            all.extend(published.link.rights.keys());
-        }
-        all.difference(&retained).copied().collect()
+        let retained: BTreeSet<ImageId> = self.manifest.images.iter().map(|entry| entry.image).collect();
+        let published = self.published.iter().flat_map(|published| published.link.rights.keys());
+        published.filter(|image| !retained.contains(image)).copied().collect()
     }
 
     /// Revokes each removed image with a request of its own. A revocation must not depend on publishing, which uploads
@@ -464,72 +439,9 @@ impl ShareLinkEditor<'_> {
         Ok(())
     }
 
-    /// Prepares the reset that [`set_views`](Self::set_views) asked for, or cancels it if it would change nothing.
-    async fn prepare_view_reset(&mut self) -> Result<(), SharingError> {
-        let session = self.session;
-        let link_id = self.id();
-        if !self.resets_views || self.is_new() {
-            return Ok(());
-        }
-
-        // Fetch the view balances again, because an image may have been revoked during the uploads.
-        let links = session.cluster.list_share_links(session.signer()).await?.links;
-        let balances = links.into_iter().find(|link| link.id == link_id).map(|link| link.pictures).unwrap_or_default();
-        let retained: BTreeSet<ImageId> = self.manifest.listed_images().map(|entry| entry.image).collect();
-        let target_views = self.views.unwrap_or(MAX_VIEWS);
-        let mut revoked = BTreeMap::new();
-        let mut changes_views = false;
-        for (image, balance) in balances {
-            if !retained.contains(&image) || balance.left == target_views {
-                continue;
-            }
-            if balance.is_revoked {
-                revoked.insert(image, balance);
-            } else {
-                changes_views = true;
-            }
-        }
-
-        if !changes_views {
-            self.resets_views = false;
-            return Ok(());
-        }
-
-        // Publishing resets every image in the link, which would make revoked images viewable again. Record their
-        // revocations locally, and remove them from the link.
-        for (image, balance) in &revoked {
-            session.identity.note_permission(*image, link_id, *balance)?;
-        }
-        self.retain(|image| !revoked.contains_key(&image));
-        Ok(())
-    }
-
-    /// Returns the result of a commit that published nothing.
-    fn unchanged_result(&self, published: &PublishedLink) -> CommittedShareLink {
-        // Only the response to publishing says whether the link is public, so infer it. A node without a configured
-        // public address uses a loopback URL.
-        let is_public = !published.base_url.starts_with("http://127.0.0.1:");
-        self.commit_result(CreateShareLinkResponse {
-            number: published.link.number,
-            address: published.base_url.clone(),
-            is_public,
-        })
-    }
-
     fn commit_result(&self, response: CreateShareLinkResponse) -> CommittedShareLink {
         let url = format!("{}#{}", response.address, self.secret.encode());
         let link = CreatedShareLink { number: response.number, url, is_public: response.is_public };
         CommittedShareLink { link, id: self.id() }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn image_limit_is_inclusive() {
-        check_link_size(1_000).unwrap();
-        assert!(matches!(check_link_size(1_001), Err(SharingError::LargeLink { have: 1_001 })));
     }
 }

@@ -49,7 +49,7 @@ pub(super) struct ManifestImageEntry {
     pub image: ImageId,
     /// The hash of the image's blob.
     pub file: FileHash,
-    /// The base64-encoded blob key. It is empty if the entry is erased.
+    /// The base64-encoded blob key.
     pub key: String,
     pub name: String,
     #[serde(rename = "type")]
@@ -103,11 +103,6 @@ impl ThumbnailSeed {
 }
 
 impl ShareLinkManifest {
-    /// Returns the images that the page shows.
-    pub fn listed_images(&self) -> impl Iterator<Item = &ManifestImageEntry> {
-        self.images.iter().filter(|entry| !entry.is_erased())
-    }
-
     /// Discloses the key of the one thumbnail that each image may show, and withholds the other keys.
     pub fn disclose_thumbnails(&mut self, seed: &ThumbnailSeed) {
         for entry in &mut self.images {
@@ -123,22 +118,6 @@ impl ShareLinkManifest {
                 };
             }
         }
-    }
-}
-
-impl ManifestImageEntry {
-    /// Erases everything that describes or decrypts the image. The ID stays, so that the commit can revoke it.
-    pub fn erase(&mut self) {
-        self.key = String::new();
-        self.name = String::new();
-        self.media_type = String::new();
-        self.size = None;
-        self.dimensions = None;
-        self.thumbnails = Vec::new();
-    }
-
-    pub fn is_erased(&self) -> bool {
-        self.key.is_empty()
     }
 }
 

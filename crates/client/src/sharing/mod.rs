@@ -78,6 +78,7 @@ pub mod view_batch;
 mod view_output;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::panic::resume_unwind;
 use std::time::Duration;
 
 pub use album_record::{Album, AlbumLink};
@@ -105,8 +106,8 @@ use image_cloud_base::id::{ClusterId, UserId};
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::rights::ImageRightsAction;
 use image_cloud_base::protocol::sharing_api::ClusterIdentityResponse;
-use image_cloud_base::protocol::user::UnixMillis;
-use image_cloud_base::protocol::user::{User, UserPublicKeys, resolve_recipient};
+use image_cloud_base::protocol::user::{UnixMillis, User, UserPublicKeys, resolve_recipient};
+use image_cloud_base::task::spawn_blocking;
 
 use crate::api::{ClientError, Cluster, UserRequestSigner, new_request_id};
 use crate::keystore::{KeyStore, PassphrasePrompt, UserIdentity};
@@ -312,6 +313,11 @@ impl UserSession {
             None => Ok(false),
         }
     }
+}
+
+/// Runs file I/O or image processing on another thread, so that it overlaps with other images and with uploads.
+async fn blocking<R: Send + 'static>(work: impl FnOnce() -> R + Send + 'static) -> R {
+    spawn_blocking(work).await.unwrap_or_else(|error| resume_unwind(error.into_panic()))
 }
 
 /// Returns the time that is `delay` after `start`.

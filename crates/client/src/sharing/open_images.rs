@@ -6,8 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::sharing_api::OwnedImage;
 use image_cloud_image::ImageSizeLimits;
 
 use super::names::fold_name;
@@ -24,8 +22,8 @@ pub struct Recipient {
 
 pub type Recipients = BTreeMap<UserId, Recipient>;
 
-/// Finds the recipients that have `name`, or all of them. A link's number or an ID stands for its name.
-pub async fn find_recipients(owner: &UserSession, name: Option<&str>) -> Result<Recipients, SharingError> {
+/// Finds the recipients that have `name`. A link's number or an ID stands for its name.
+pub async fn find_recipients(owner: &UserSession, name: &str) -> Result<Recipients, SharingError> {
     let users = owner.cluster.users(Some(owner.signer()), new_request_id()).await?;
     let mut recipients = Recipients::new();
     for user in &users {
@@ -35,15 +33,12 @@ pub async fn find_recipients(owner: &UserSession, name: Option<&str>) -> Result<
         let number = link.number.to_string();
         recipients.insert(link.id, Recipient { name: link.name.unwrap_or(number.clone()), link: Some(number) });
     }
-    if let Some(name) = name {
-        let aliases =
-            recipients.iter().filter(|(id, each)| name.parse() == Ok(**id) || each.link.as_deref() == Some(name));
-        let mut names: BTreeSet<String> = aliases.map(|(_, recipient)| fold_name(&recipient.name)).collect();
-        names.insert(fold_name(name));
-        recipients.retain(|_, recipient| names.contains(&fold_name(&recipient.name)));
-        if recipients.is_empty() {
-            return Err(SharingError::NoSuchUser { name: name.to_owned() });
-        }
+    let aliases = recipients.iter().filter(|(id, each)| name.parse() == Ok(**id) || each.link.as_deref() == Some(name));
+    let mut names: BTreeSet<String> = aliases.map(|(_, recipient)| fold_name(&recipient.name)).collect();
+    names.insert(fold_name(name));
+    recipients.retain(|_, recipient| names.contains(&fold_name(&recipient.name)));
+    if recipients.is_empty() {
+        return Err(SharingError::NoSuchUser { name: name.to_owned() });
     }
     for user in users.iter().filter(|user| user.is_expelled || user.id == owner.identity.user()) {
         recipients.remove(&user.id);
@@ -51,38 +46,21 @@ pub async fn find_recipients(owner: &UserSession, name: Option<&str>) -> Result<
     Ok(recipients)
 }
 
-/// Returns the open images. Of the `catalog`'s images that nobody has opened, checks the first `max_queries`.
+/// Returns the open images.
 pub async fn open_images(
     owner: &UserSession,
     recipients: &Recipients,
     catalog: &[CatalogEntry],
-    max_queries: usize,
     limits: &ImageSizeLimits,
 ) -> Result<ImageList, SharingError> {
-    let mut list = owner.list_images(catalog, max_queries, limits).await?;
+    let mut list = owner.list_images(catalog, limits).await?;
     list.images.retain(|image| image.expires.is_none_or(|expires| expires > owner.about.now));
-    list.images.retain(|image| !with_views(recipients, image).is_empty());
+    list.images.retain(|image| image.rights.iter().any(|(id, views)| views.left > 0 && recipients.contains_key(id)));
 
-    // The ledger keeps an image's views when its key is retired, and only a request with its header reveals that.
-    // Each header names its key, so one request settles all the images of a key.
     let listed: BTreeSet<ImageId> = list.images.iter().map(|owned| owned.image).collect();
     let records = catalog.iter().filter(|record| listed.contains(&record.image));
-    let mut files_by_key: BTreeMap<_, BTreeMap<ImageId, SealedImageFile>> = BTreeMap::new();
-    for file in records.filter_map(|record| SealedImageFile::from_catalog_entry(record, limits.clone())) {
-        files_by_key.entry(file.header.public.key_id).or_default().insert(file.image, file);
-    }
-    for files in files_by_key.values() {
-        let Some(file) = files.values().next() else { continue };
-        let Err(error) = owner.current_rights(file).await else { continue };
-        if error.problem_code() != Some(ProblemCode::WrongCluster) {
-            return Err(error.into());
-        }
-        list.images.retain(|owned| !files.contains_key(&owned.image));
-    }
+    let files = records.filter_map(|record| SealedImageFile::from_catalog_entry(record, limits.clone()));
+    let retired = owner.with_retired_key(files).await?;
+    list.images.retain(|owned| !retired.contains(&owned.image));
     Ok(list)
-}
-
-pub(super) fn with_views<'a>(recipients: &'a Recipients, image: &OwnedImage) -> Vec<&'a Recipient> {
-    let with_views = image.rights.iter().filter(|(_, balance)| balance.left > 0);
-    with_views.filter_map(|(id, _)| recipients.get(id)).collect()
 }

@@ -140,16 +140,6 @@ impl OutputDestination {
         Ok(destination)
     }
 
-    /// Returns whether `path` denotes a regular file, existing or new, as opposed to stdout, a pipe or a device.
-    ///
-    /// # Errors
-    /// Fails if `path` is a directory, or its parent directory is missing.
-    pub(super) fn is_file_path(path: &Path) -> Result<bool, OutputWriteError> {
-        // `Replace` makes the check accept an existing file. Nothing is written.
-        let destination = OutputDestination::check(path, OverwritePolicy::Replace)?;
-        Ok(destination.file().is_some())
-    }
-
     /// Returns the destination for a default file name. The name gets a number if it is taken and overwriting is off.
     pub fn for_default_name(path: PathBuf, overwrite: OverwritePolicy) -> OutputDestination {
         match overwrite {

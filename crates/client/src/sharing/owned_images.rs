@@ -4,21 +4,20 @@
 //! used. Until then, the image is only in the *catalog*, the list of images that were sealed (encrypted) on this
 //! machine.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt, stream};
 use image_cloud_base::id::{ImageId, UserId};
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::sharing_api::{OwnedImage, OwnerDetails};
 use image_cloud_image::ImageSizeLimits;
 
 use super::batch::is_temporary;
 use super::closed_links::closed_balance;
+use super::permissions::MAX_CONCURRENT_QUERIES;
 use super::{SealedImageFile, SharingError, UserSession};
-use crate::api::new_request_id;
+use crate::api::{ClientError, new_request_id};
 use crate::keystore::CatalogEntry;
-
-/// The maximum number of concurrent rights queries.
-const MAX_CONCURRENT_QUERIES: usize = 16;
 
 #[derive(Default)]
 pub struct ImageList {
@@ -31,21 +30,19 @@ impl UserSession {
     /// Returns the images that the user sealed on this machine, plus those sealed elsewhere that have been opened.
     pub async fn images(&self, limits: &ImageSizeLimits) -> Result<Vec<OwnedImage>, SharingError> {
         let catalog = self.identity.catalog_entries()?;
-        Ok(self.list_images(&catalog, usize::MAX, limits).await?.images)
+        Ok(self.list_images(&catalog, limits).await?.images)
     }
 
-    /// Returns the ledger's images, plus the first `max_queries` of those that are only in `catalog`.
+    /// Returns the ledger's images, plus those that are only in `catalog`.
     pub(super) async fn list_images(
         &self,
         catalog: &[CatalogEntry],
-        max_queries: usize,
         limits: &ImageSizeLimits,
     ) -> Result<ImageList, SharingError> {
         let images = self.cluster.images(self.signer(), new_request_id()).await?;
         let in_ledger: BTreeSet<ImageId> = images.iter().map(|owned| owned.image).collect();
         let only_in_catalog = catalog.iter().filter(|entry| !in_ledger.contains(&entry.image));
-        let mut list = self.unopened_images(only_in_catalog.clone().take(max_queries), limits).await?;
-        list.unchecked += only_in_catalog.skip(max_queries).count() as u64;
+        let mut list = self.unopened_images(only_in_catalog, limits).await?;
         list.images.extend(images);
         self.show_closed_links_as_revoked(&mut list.images, catalog).await?;
         list.images.sort_by_key(|owned| owned.image);
@@ -81,6 +78,29 @@ impl UserSession {
         Ok(())
     }
 
+    /// Returns the images whose cluster key was retired. The ledger keeps their views, and only a request with a header
+    /// reveals it. Each header names its key, so one request settles all the images of a key.
+    pub(super) async fn with_retired_key(
+        &self,
+        files: impl Iterator<Item = SealedImageFile>,
+    ) -> Result<BTreeSet<ImageId>, ClientError> {
+        let mut by_key: BTreeMap<_, Vec<SealedImageFile>> = BTreeMap::new();
+        for file in files {
+            by_key.entry(file.header.public.key_id).or_default().push(file);
+        }
+        let mut retired = BTreeSet::new();
+        for files in by_key.values() {
+            match self.current_rights(&files[0]).await {
+                Err(error) if error.member_problem_code() == Some(ProblemCode::WrongCluster) => {
+                    retired.extend(files.iter().map(|file| file.image));
+                }
+                Err(error) if !is_unusable(&error) => return Err(error),
+                _ => {}
+            }
+        }
+        Ok(retired)
+    }
+
     /// Opens one of the user's own images. The owner's views are not counted.
     ///
     /// # Errors
@@ -98,7 +118,7 @@ impl UserSession {
     }
 
     /// Queries catalog entries that have no ledger record yet. Their rights are still those in the header.
-    pub(super) async fn unopened_images(
+    async fn unopened_images(
         &self,
         catalog: impl Iterator<Item = &CatalogEntry>,
         limits: &ImageSizeLimits,
@@ -125,4 +145,9 @@ impl UserSession {
         }
         Ok(list)
     }
+}
+
+/// Whether the cluster says that nobody can open the image any more.
+pub(super) fn is_unusable(error: &ClientError) -> bool {
+    matches!(error.member_problem_code(), Some(ProblemCode::Denied | ProblemCode::BadImage | ProblemCode::WrongCluster))
 }

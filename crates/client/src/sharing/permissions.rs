@@ -15,6 +15,9 @@ use image_cloud_image::ImageSizeLimits;
 use super::{DecryptedShareLink, SealedImageFile, UserSession};
 use crate::api::{ClientError, new_request_id};
 
+/// The maximum number of concurrent rights queries.
+pub(super) const MAX_CONCURRENT_QUERIES: usize = 16;
+
 type ActionResult = Result<ImageRightsActionResponse, ClientError>;
 
 impl UserSession {

@@ -4,7 +4,6 @@
 //! only the cluster can read it. Local sealing therefore still needs a node to create the header.
 
 use std::collections::BTreeMap;
-use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,14 +17,13 @@ use image_cloud_base::protocol::job::SealedImageEncoding;
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::sharing_api::SealedImageHeaderRequest;
 use image_cloud_base::protocol::user::{BodyHash, UnixMillis};
-use image_cloud_base::task::spawn_blocking;
 use image_cloud_base::time::now;
 use image_cloud_image::{
     BufferPool, DataKey, ImageError, ImageFileFormat, ImageSizeLimits, SealOptions, SealedImageHeader,
 };
 use zeroize::Zeroizing;
 
-use super::{SharingError, UserSession};
+use super::{SharingError, UserSession, blocking};
 use crate::api::{Cluster, NodeRequestError, UserRequestSigner, new_request_id};
 use crate::jobs::{ImageOwnershipTerms, Job, JobError, JobOutput, JobSpec};
 
@@ -99,15 +97,13 @@ impl UserSession {
         let original = original.clone();
         let limits = limits.clone();
         // Use a blocking thread, so that images are sealed in parallel and overlap with uploads.
-        let task = spawn_blocking(move || {
+        let sealed_image = blocking(move || {
             // The pool serves only this image, so it need not keep any buffers.
             let max_pooled_bytes = 0;
             let mut buffers = BufferPool::new(max_pooled_bytes);
             image_cloud_image::seal_with_header(&original, &header, &data_key, &seal_options, &limits, &mut buffers)
         });
-        let seal_result = task.await.unwrap_or_else(|error| resume_unwind(error.into_panic()));
-        let sealed_image = seal_result?;
-        Ok(sealed_image.into())
+        Ok(sealed_image.await?.into())
     }
 
     /// Generates a data key and requests a header for it from a node. Returns both.

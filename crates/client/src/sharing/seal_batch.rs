@@ -164,9 +164,8 @@ impl<'a> SealBatch<'a> {
         self.withheld.lock().extend(plan.withheld);
         self.restored.lock().extend(plan.restored);
         for (input, terms) in inputs.into_iter().zip(plan.terms) {
-            self.terms
-                .lock()
-                .insert((input.label, input.contents), PlannedTerms { terms, known_blocks: plan.known_blocks });
+            let planned = PlannedTerms { terms, known_blocks: plan.known_blocks };
+            self.terms.lock().insert((input.label, input.contents), planned);
         }
         Ok(())
     }
@@ -280,20 +279,11 @@ impl<'a> SealBatch<'a> {
         let Sealer::Owned(OwnerTerms { photos, .. }) = &self.sealer else { return Ok(None) };
         let file = SealedImageFile::parse(sealed.clone(), self.inputs.limits().clone())?;
         let path = output.file().and_then(|path| absolute(path).ok());
-        photos.record_copy(CatalogEntry {
-            original: Some(hash.clone()),
-            ..file.to_catalog_entry(file_name(input), path)
-        })?;
+        let entry = file.to_catalog_entry(file_name(input), path);
+        photos.record_copy(CatalogEntry { original: Some(hash.clone()), ..entry })?;
         let gave = |(holder, views): (&UserId, &u64)| {
-            Entry::Gave(Gave {
-                image: file.image,
-                contents: hash.clone(),
-                holder: *holder,
-                route: Route::Direct,
-                number: Some(*views),
-                is_own: true,
-                path: None,
-            })
+            let gave = Gave::new((file.image, *holder), hash.clone(), Route::Direct, Some(*views));
+            Entry::Gave(Gave { is_own: true, ..gave })
         };
         photos.log(users.iter().map(gave).collect())?;
         Ok(Some(file.image))
@@ -348,12 +338,9 @@ impl Sealer<'_> {
         let owner = match self {
             Sealer::Unowned { cluster, encoding, .. } => {
                 let output = cluster.run(Job { id, image: original, name, work: JobSpec::Seal(*encoding) }).await?;
-                let details = SealDetails {
-                    node: Some(output.node),
-                    duration: now().since(start),
-                    expires: None,
-                    withheld_from: Vec::new(),
-                };
+                let duration = now().since(start);
+                let details =
+                    SealDetails { node: Some(output.node), duration, expires: None, withheld_from: Vec::new() };
                 return Ok((output.image, details));
             }
             Sealer::Owned(owner) => owner,

@@ -125,7 +125,7 @@ impl UserSession {
         secret: &ShareLinkSecret,
         manifest: &ShareLinkManifest,
     ) -> Result<String, SharingError> {
-        let names: Vec<&str> = manifest.listed_images().map(|entry| entry.name.as_str()).collect();
+        let names: Vec<&str> = manifest.images.iter().map(|entry| entry.name.as_str()).collect();
         let description = match &names[..] {
             [] => "no images".to_owned(),
             [only] => (*only).to_owned(),

@@ -89,14 +89,18 @@ pub struct SavedImageView {
     pub right: Option<ViewBalance>,
 }
 
-/// The result of opening an image with a leased view and saving it.
-pub(crate) struct SavedOfflineView {
-    /// Where the image was written.
-    pub place: OutputDestination,
-    /// The image size in bytes.
+/// An image that has been opened and saved.
+pub struct ViewedImage {
+    pub output: OutputDestination,
     pub bytes: usize,
-    /// The number of leased views remaining.
-    pub left: u64,
+    pub left: ViewsLeft,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub enum ViewsLeft {
+    /// `None` for the owner, whose views are not counted.
+    InCluster(Option<ViewBalance>),
+    Leased(u64),
 }
 
 impl UserSession {
@@ -199,22 +203,13 @@ fn denied(reason: String) -> SharingError {
     SharingError::Denied { why: reason, cover: Ok(None) }
 }
 
-/// Opens and saves an image using a leased view, without contacting the cluster.
-pub(crate) fn view_offline(
-    identity: &UserIdentity,
-    prepared: PreparedImageView<'_>,
-) -> Result<SavedOfflineView, SharingError> {
-    let PreparedImageView { output, file, writer } = prepared;
-    spend_leased_view(identity, file, |original, key| Ok(output.write(writer, original, key, &file.bytes)?))
-}
-
 /// Unseals an image with its leased key and passes it to `save`. The view is spent only after that, so that a full disk
 /// does not cost a view. If the view cannot be spent, the saved file is rolled back.
 pub(super) fn spend_leased_view(
     identity: &UserIdentity,
     file: &SealedImageFile,
     save: impl FnOnce(&[u8], &ViewKey) -> Result<OutputDestination, SharingError>,
-) -> Result<SavedOfflineView, SharingError> {
+) -> Result<ViewedImage, SharingError> {
     let leases = ViewLeaseStore::open(identity)?;
     // `spend` runs the closure, and then deducts the view. If the deduction fails, `spend` returns only the error, so
     // the saved file is remembered here.
@@ -226,10 +221,7 @@ pub(super) fn spend_leased_view(
         Ok((destination, original.len()))
     });
     match result {
-        Ok((saved_file, views_left)) => {
-            let (destination, bytes) = saved_file;
-            Ok(SavedOfflineView { place: destination, bytes, left: views_left })
-        }
+        Ok(((output, bytes), views_left)) => Ok(ViewedImage { output, bytes, left: ViewsLeft::Leased(views_left) }),
         Err(error) => {
             if let Some(destination) = file_to_roll_back {
                 destination.roll_back();

@@ -18,7 +18,8 @@ use tokio::task::unconstrained;
 
 use super::batch::{BatchError, BatchInputs, BatchOutputs, BatchRecord, FromFile, PlannedImage, SavedFile, Turn};
 use super::output_file::{OutputDestination, PendingOutputWriter};
-use super::view::{ImageViewOutcome, request_view, spend_leased_view, view_offline};
+use super::view::{ImageViewOutcome, request_view, spend_leased_view};
+pub use super::view::{ViewedImage, ViewsLeft};
 use super::view_output::PreparedImageView;
 use super::{SealedImageFile, SharingError, UserSession};
 use crate::api::new_request_id;
@@ -32,20 +33,6 @@ pub enum Viewer {
     Offline(Box<UserIdentity>),
 }
 
-/// An image that has been opened and saved.
-pub struct ViewedImage {
-    pub output: OutputDestination,
-    pub bytes: usize,
-    pub left: ViewsLeft,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub enum ViewsLeft {
-    /// `None` for the owner, whose views are not counted.
-    InCluster(Option<ViewBalance>),
-    Leased(u64),
-}
-
 impl Viewer {
     /// Opens a single image.
     pub async fn view(&self, prepared: PreparedImageView<'_>) -> Result<ViewedImage, SharingError> {
@@ -55,8 +42,10 @@ impl Viewer {
                 Ok(ViewedImage { output: saved.place, bytes: saved.bytes, left: ViewsLeft::InCluster(saved.right) })
             }
             Viewer::Offline(identity) => {
-                let saved = view_offline(identity, prepared)?;
-                Ok(ViewedImage { output: saved.place, bytes: saved.bytes, left: ViewsLeft::Leased(saved.left) })
+                let PreparedImageView { output, file, writer } = prepared;
+                spend_leased_view(identity, file, |original, key| {
+                    Ok(output.write(writer, original, key, &file.bytes)?)
+                })
             }
         }
     }
@@ -233,7 +222,7 @@ impl<'a> ViewBatch<'a> {
         if let Some(recorded) = view_to_collect {
             self.mark_collected(file.image, recorded)?;
         }
-        Ok(ViewedImage { output: saved.place, bytes: saved.bytes, left: ViewsLeft::Leased(saved.left) })
+        Ok(saved)
     }
 
     /// Saves an image whose earlier file is missing or has changed, without paying again.

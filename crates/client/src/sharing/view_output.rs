@@ -22,10 +22,8 @@ enum OutputFileNaming {
     Explicit,
     /// The default name with the original's extension.
     Default,
-    /// The original file name. A denied view saves nothing.
-    Original,
     /// The original file name. A denied view saves the cover under the default name.
-    OriginalOrCover,
+    Original,
 }
 
 /// The destination of an opened image. The original name and extension are unknown until the image is unsealed.
@@ -64,7 +62,7 @@ impl ViewOutputTarget {
             Some(path) => {
                 let is_directory = ensure_output_directory(path)?;
                 if is_directory {
-                    (path.join(ViewOutputTarget::DEFAULT_STEM), OutputFileNaming::OriginalOrCover)
+                    (path.join(ViewOutputTarget::DEFAULT_STEM), OutputFileNaming::Original)
                 } else {
                     (path.to_owned(), OutputFileNaming::Explicit)
                 }
@@ -147,7 +145,7 @@ impl ViewOutputTarget {
                 let overwrite = self.overwrite_policy_for(&path, sealed);
                 BatchOutputs::protecting_input(&self.sealed_path, overwrite).save_with(&path, publish)
             }
-            OutputFileNaming::Original | OutputFileNaming::OriginalOrCover => {
+            OutputFileNaming::Original => {
                 let path = self.base_path.with_file_name(safe_file_name(&view_key.name, original));
                 // Covers are not saved under the original name, so there is none to replace.
                 BatchOutputs::protecting_input(&self.sealed_path, self.overwrite).save_with(&path, publish)
@@ -156,11 +154,8 @@ impl ViewOutputTarget {
     }
 
     /// Saves the Access Denied image (the sealed file itself) as a `.png`. Skipped for stdout and pipes, where it could
-    /// be mistaken for the original, and for [`OutputFileNaming::Original`].
+    /// be mistaken for the original.
     pub(super) fn write_cover(&self, sealed: &[u8]) -> Result<Option<String>, OutputWriteError> {
-        if self.naming == OutputFileNaming::Original {
-            return Ok(None);
-        }
         save_cover(&self.path_with_extension("png"), sealed)
     }
 }
@@ -169,7 +164,8 @@ impl ViewOutputTarget {
 /// if that file exists. Returns the name of the new file, or `None` if `requested` is a pipe or the image is already
 /// there.
 pub fn save_cover(requested: &Path, sealed: &[u8]) -> Result<Option<String>, OutputWriteError> {
-    if !OutputDestination::is_file_path(requested)? {
+    // `Replace` makes the check accept an existing file. Nothing is written.
+    if OutputDestination::check(requested, OverwritePolicy::Replace)?.file().is_none() {
         return Ok(None);
     }
     let path = requested.with_extension("png");

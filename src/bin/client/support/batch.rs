@@ -13,9 +13,9 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use image_cloud_base::diagnostic;
-use image_cloud_base::units::format::pluralize;
+use image_cloud_base::units::format::{list_names, pluralize};
 use image_cloud_client::Cluster;
-use image_cloud_client::sharing::batch::{Turn, run_in_order_with_pipes};
+use image_cloud_client::sharing::batch::{Turn, run_in_order};
 use indicatif::ProgressBar;
 use parking_lot::Mutex;
 
@@ -24,9 +24,6 @@ use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::output::OutputFormat;
 use crate::support::progress::{explain_timeout, progress_line, show_count, with_slow_notice, with_transfers};
 use crate::support::report::notify;
-
-/// The number of names in a warning or a summary: about two lines of a terminal.
-const MAX_LISTED_NAMES: usize = 5;
 
 /// Lets the signal handler print the summary of the batch that it interrupts.
 static RUNNING_BATCH: Mutex<Option<Batch>> = Mutex::new(None);
@@ -123,7 +120,7 @@ impl Batch {
         mut show: impl FnMut(&'a T, R) -> Result<(), CommandError>,
     ) {
         show_count(&self.bar, 0, items.len());
-        let all_items = run_in_order_with_pipes(
+        let all_items = run_in_order(
             items.len(),
             transfer_client,
             |index| self.pipes.contains(&index),
@@ -339,13 +336,6 @@ pub fn summarize_interrupted_batch() {
         };
         notify(format!("interrupted: {summary}{caveat}"));
     }
-}
-
-/// Joins the first few names, and counts the others.
-pub fn list_names(names: &[String]) -> String {
-    let (listed, others) = names.split_at(names.len().min(MAX_LISTED_NAMES));
-    let listed = listed.join(", ");
-    if others.is_empty() { listed } else { format!("{listed} and {} more", others.len()) }
 }
 
 #[cfg(test)]

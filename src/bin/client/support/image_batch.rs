@@ -7,13 +7,14 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use image_cloud_base::units::format::list_names;
 use image_cloud_client::Cluster;
 use image_cloud_client::sharing::UserSession;
 use image_cloud_client::sharing::batch::{BatchInputs, PlannedImage, Scan, SkipReason, SkippedFile, Turn, is_pipe};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::support::batch::{Batch, list_names};
+use crate::support::batch::Batch;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::formation_wait::FormationWait;
@@ -66,7 +67,6 @@ impl<'a> Planner<'a> {
         }
         let batch = ImageBatch { inputs, runner, skip_reporter: self.reporter };
         batch.report_skipped(&batch.inputs.skipped);
-        batch.report_files_elsewhere();
         for input in failed_inputs {
             let error = batch.with_input_path(input.error.into(), &input.path);
             batch.runner.fail(input.path.display().to_string(), error);
@@ -234,14 +234,6 @@ impl ImageBatch {
     /// Prefixes `error` with the input's path, unless the user named a single image.
     pub fn with_input_path(&self, error: CommandError, input: &Path) -> CommandError {
         if self.inputs.is_single() { error } else { error.with_path(input) }
-    }
-
-    /// Naming a directory also selects the encrypted copies of its photos. Lists the copies that are stored outside it.
-    fn report_files_elsewhere(&self) {
-        let files: Vec<String> = self.inputs.files_elsewhere().iter().map(|path| path.display().to_string()).collect();
-        if !files.is_empty() {
-            notify(format!("note: also selected {}, encrypted from the same photos", list_names(&files)));
-        }
     }
 
     fn report_skipped(&self, files: &[SkippedFile]) {

@@ -5,11 +5,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use image_cloud_base::cli::ShellSyntax;
-use image_cloud_base::units::format::format_duration;
+use image_cloud_base::units::format::{format_duration, list_names};
 use image_cloud_client::sharing::photos::{WithheldImage, WithheldReason};
 use serde_json::json;
 
-use super::batch::list_names;
 use super::exit_codes::{CommandError, with_user_flag};
 use super::image_hints::as_argument;
 use super::report::{Report, Reporter, warn};

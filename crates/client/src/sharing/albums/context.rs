@@ -83,13 +83,8 @@ impl<'a> AlbumContext<'a> {
             let link_copies = state.links.keys().filter_map(|id| world.links.get(id)).flat_map(|link| &link.copies);
             let images = album.pictures.iter().chain(&state.former_images).chain(link_copies);
             contents.extend(images.map(|image| world.catalog.contents(*image)));
-            contents.extend(
-                record
-                    .gifts
-                    .values()
-                    .filter(|gift| gift.numbers.contains_key(&route))
-                    .map(|gift| gift.contents.clone()),
-            );
+            let gifts = record.gifts.values().filter(|gift| gift.numbers.contains_key(&route));
+            contents.extend(gifts.map(|gift| gift.contents.clone()));
         });
         photos.observe(&contents, Detail::Balances).await?;
         if !album.readers.is_empty() || !state.links.is_empty() {

@@ -113,15 +113,11 @@ impl UserSession {
             let needs_repair = context.warn_about_differences();
             // Removing what is already gone is an error, unless the edit has something else to do.
             if removals.are_repeated() && edit.only_removes() && !needs_repair {
-                match edit.remove.first() {
-                    Some(selector) => {
-                        return Err(ShareError::NotInAlbum {
-                            selector: selector.clone(),
-                            album: context.record().album.name,
-                        });
-                    }
-                    None if !context.exists => return Err(no_such_album()),
-                    None => {}
+                if let Some(selector) = edit.remove.first().cloned() {
+                    return Err(ShareError::NotInAlbum { selector, album: context.record().album.name });
+                }
+                if !context.exists {
+                    return Err(no_such_album());
                 }
             }
         }
@@ -252,11 +248,8 @@ impl<'a> AlbumContext<'a> {
             sharer.report_removal(AlbumRemoval::Image { selector, image });
         }
         for (image, user) in &plan.undeliverable {
-            let name = execution.photos.read(|_, world| world.catalog.name(*image));
-            sharer.fail(
-                Some(name),
-                ShareError::RecipientGone { user: user.clone(), album: changes.album.album.name.clone() },
-            );
+            let error = ShareError::RecipientGone { user: user.clone(), album: changes.album.album.name.clone() };
+            sharer.fail(Some(execution.photos.name(*image)), error);
         }
         let result = execution.give_all(&plan).await;
         if !changes.album.state.pending_offers.is_empty() {

@@ -8,16 +8,13 @@ use image_cloud_base::id::ImageId;
 use super::AlbumEdit;
 use super::context::AlbumContext;
 use crate::keystore::CatalogEntry;
-use crate::sharing::batch::{directory_of, id_prefix};
+use crate::sharing::batch::{MIN_ID_DIGITS, directory_of, id_prefix};
 use crate::sharing::names::{fold_name, normalize_name};
 use crate::sharing::photos::entry::{Contents, Place};
 use crate::sharing::photos::plan::AlbumChanges;
 use crate::sharing::photos::record::Record;
 use crate::sharing::photos::world::{Input, World};
 use crate::sharing::{AlbumRemoval, ImageSource, SealedImageFile, ShareError};
-
-/// The minimum length of an ID prefix.
-const MIN_ID_DIGITS: usize = 4;
 
 /// The removals of an edit.
 pub struct Removals {
@@ -59,10 +56,8 @@ impl AlbumContext<'_> {
             let users: Vec<&String> = record.album.readers.keys().filter(|user| fold_name(user) == name).collect();
             let links: Vec<_> = photos.read(|_, world| {
                 let active = record.state.links.keys().filter_map(|id| Some((*id, world.links.get(id)?)));
-                active
-                    .filter(|(_, link)| fold_name(&link.name) == name || link.number.to_string() == name)
-                    .map(|(id, _)| id)
-                    .collect()
+                let named = active.filter(|(_, link)| fold_name(&link.name) == name || link.number.to_string() == name);
+                named.map(|(id, _)| id).collect()
             });
             if !users.is_empty() || !links.is_empty() {
                 changes.remove_recipients.extend(users.into_iter().cloned());

@@ -5,16 +5,16 @@
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
-use std::ops::ControlFlow;
 use std::path::PathBuf;
 
+use futures::{StreamExt, stream};
 use image_cloud_base::id::ImageId;
 use image_cloud_image::ImageSizeLimits;
 
 use super::error::{BatchError, is_temporary};
 use super::plan::{Entry, EntryKind, PlannedImage, SkipReason};
-use super::runner::run_in_order;
 use super::scan::Scan;
+use crate::sharing::permissions::MAX_CONCURRENT_QUERIES;
 use crate::sharing::{SealedImageFile, UserSession};
 
 /// What an entry of a scan means to a command that changes permissions.
@@ -38,25 +38,18 @@ impl Scan {
         }
         let query = async |image: ImageId| {
             let file = SealedImageFile::from_catalog_entry(self.catalog.get(&image)?, self.limits().clone())?;
-            owner.current_rights(&file).await.err()
+            Some((image, owner.current_rights(&file).await.err()?))
         };
         let mut closed = BTreeSet::new();
-        let no_throttling = None;
-        let _ = run_in_order(
-            copies.len(),
-            no_throttling,
-            |index, _| query(copies[index]),
-            |index, error| {
-                match error {
-                    // The command reports that the cluster is unavailable.
-                    Some(error) if error.problem_code().is_none_or(is_temporary) => return ControlFlow::Break(()),
-                    Some(_) => _ = closed.insert(copies[index]),
-                    None => {}
-                }
-                ControlFlow::Continue(())
-            },
-        )
-        .await;
+        let mut failures = stream::iter(copies).map(query).buffer_unordered(MAX_CONCURRENT_QUERIES);
+        while let Some(failure) = failures.next().await {
+            match failure {
+                // The command reports that the cluster is unavailable.
+                Some((_, error)) if error.problem_code().is_none_or(is_temporary) => break,
+                _ => closed.extend(failure.map(|(image, _)| image)),
+            }
+        }
+        drop(failures);
         for entry in &mut self.entries {
             if let EntryKind::Original { copies, .. } = &mut entry.kind
                 && !copies.is_empty()

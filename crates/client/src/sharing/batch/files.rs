@@ -46,9 +46,7 @@ pub fn file_name(path: &Path) -> String {
 
 /// Reads enough leading bytes to detect the image format.
 pub fn read_prefix(path: &Path) -> io::Result<Vec<u8>> {
-    let mut prefix = Vec::new();
-    File::open(path)?.take(PREFIX_BYTES).read_to_end(&mut prefix)?;
-    Ok(prefix)
+    read_first_bytes(path, PREFIX_BYTES)
 }
 
 /// Reads an original image, or stdin for `-`.
@@ -112,23 +110,25 @@ pub fn unreadable(path: &Path, mut source: io::Error) -> BatchError {
 /// Reads a file of at most `limit` bytes. `setting` is the configuration key that the error suggests raising.
 fn read_up_to(path: &Path, limit: u64, setting: &'static str) -> Result<Bytes, BatchError> {
     // One extra byte reveals whether the file exceeds the limit.
-    let bytes = read_first_bytes(path, limit + 1).map_err(|error| unreadable(path, error))?;
+    let result = if path == Path::new(STDIN) { read_stdin(limit + 1) } else { read_first_bytes(path, limit + 1) };
+    let bytes = result.map_err(|error| unreadable(path, error))?;
     if bytes.len() as u64 > limit {
         return Err(BatchError::TooLarge { path: path.to_owned(), mebibytes: limit / BYTES_PER_MIB, setting });
     }
     Ok(bytes.into())
 }
 
-pub fn read_first_bytes(path: &Path, count: u64) -> io::Result<Vec<u8>> {
+fn read_stdin(count: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    if path == Path::new(STDIN) {
-        io::stdin().lock().take(count).read_to_end(&mut bytes)?;
-        return Ok(bytes);
-    }
+    io::stdin().lock().take(count).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+pub fn read_first_bytes(path: &Path, count: u64) -> io::Result<Vec<u8>> {
     let file = File::open(path)?;
     let size = file.metadata()?.len().min(count);
     // The spare byte lets the last read see the end without growing the buffer.
-    bytes.reserve_exact(size as usize + 1);
+    let mut bytes = Vec::with_capacity(size as usize + 1);
     file.take(count).read_to_end(&mut bytes)?;
     Ok(bytes)
 }

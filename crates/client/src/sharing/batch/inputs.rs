@@ -190,16 +190,6 @@ impl BatchInputs {
         files.chain(&self.failed_paths).chain(&self.arguments).map(PathBuf::as_path)
     }
 
-    /// For a command on a folder, returns the sealed files that are stored elsewhere. They were selected because their
-    /// originals are among the inputs.
-    pub fn files_elsewhere(&self) -> Vec<&PathBuf> {
-        if !self.has_folder {
-            return Vec::new();
-        }
-        let selected_by_original = self.images.iter().filter(|image| image.original.is_some());
-        selected_by_original.flat_map(|image| self.files_of(image)).filter(|path| path.exists()).collect()
-    }
-
     /// Returns the IDs of the sealed images.
     fn ids(&self) -> BTreeSet<ImageId> {
         self.images.iter().filter_map(|image| image.id).collect()

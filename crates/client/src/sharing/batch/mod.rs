@@ -28,8 +28,9 @@ mod tests;
 pub(crate) use copies::ScannedInput;
 pub use error::BatchError;
 pub(crate) use error::is_temporary;
-pub(crate) use files::stem;
-pub(crate) use files::{canonical, directory_of, list_folder, read_intact, read_native_header, read_sealed};
+pub(crate) use files::{
+    canonical, directory_of, list_folder, read_first_bytes, read_intact, read_native_header, read_sealed, stem,
+};
 pub use files::{file_name, is_pipe, read_any_image, read_original, read_prefix};
 pub use inputs::{BatchInputs, FromFile};
 pub use other_kind::is_sealed_input;
@@ -37,6 +38,6 @@ pub use outputs::BatchOutputs;
 pub(crate) use plan::{Entry, EntryKind, id_prefix, plan};
 pub use plan::{FailedInput, PlannedImage, SkipReason, SkippedFile, Wanted};
 pub(crate) use record::{BatchRecord, SavedFile};
-pub(crate) use runner::run_in_order;
-pub use runner::{Turn, run_in_order_with_pipes};
+pub use runner::{Turn, run_in_order};
+pub(crate) use scan::MIN_ID_DIGITS;
 pub use scan::{Scan, ScanOptions, as_id_prefix};

@@ -278,18 +278,11 @@ fn hashes_allow_pair(
     original_hash: Option<&OriginalImageHash>,
     wanted: Wanted,
 ) -> bool {
-    if catalog_hash.is_some() {
-        return catalog_hash == original_hash;
-    }
-    if original_hash.is_none() {
-        // Neither hash is known, e.g. because the command uses no catalog, so the names decide.
-        return true;
-    }
-    // The catalog does not know the sealed file, which may be another user's. A command that wants originals, such as
-    // `share`, treats that file as a separate image. For any other command, the names decide.
-    match wanted {
-        Wanted::Originals => false,
-        Wanted::Sealed => true,
+    match (catalog_hash, original_hash) {
+        // The catalog lacks the sealed file, which may be another user's. `share` treats it as a separate image.
+        (None, Some(_)) => wanted == Wanted::Sealed,
+        // If neither hash is known, e.g. because the command uses no catalog, the names decide.
+        _ => catalog_hash == original_hash,
     }
 }
 

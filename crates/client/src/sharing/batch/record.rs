@@ -70,12 +70,8 @@ impl<T: Serialize + DeserializeOwned> BatchRecord<T> {
         command: &str,
         inputs: &BatchInputs,
     ) -> Result<BatchRecord<T>, SecretsError> {
-        BatchRecord::open_at(
-            key_store,
-            &format!("{command}\n{}", inputs.fingerprint()),
-            inputs.images.len(),
-            unix_millis(),
-        )
+        let fingerprint = format!("{command}\n{}", inputs.fingerprint());
+        BatchRecord::open_at(key_store, &fingerprint, inputs.images.len(), unix_millis())
     }
 
     fn open_at(

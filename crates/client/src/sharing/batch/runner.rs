@@ -24,20 +24,10 @@ const CAPACITY_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 ///
 /// If the work transfers images, pass the `cluster`. Enough items then run to keep its workers busy. An item starts only
 /// when the network link has spare capacity, so that waiting for the network does not count against the item's timeout.
-pub(crate) async fn run_in_order<F: Future, B>(
-    count: usize,
-    cluster: Option<&Cluster>,
-    work: impl FnMut(usize, Turn) -> F,
-    report: impl FnMut(usize, F::Output) -> ControlFlow<B>,
-) -> ControlFlow<B> {
-    run_in_order_with_pipes(count, cluster, |_| false, work, report).await
-}
-
-/// Like [`run_in_order`], where some items begin by reading a pipe.
 ///
-/// All items share one thread, which such a read blocks for any length of time. It therefore happens while no other
-/// item runs: the earlier ones have been reported, and the timeouts of the later ones have not started.
-pub async fn run_in_order_with_pipes<F: Future, B>(
+/// All items share one thread, which reading a pipe blocks for any length of time. Such an item therefore starts while no
+/// other runs: the earlier ones have been reported, and the timeouts of the later ones have not started.
+pub async fn run_in_order<F: Future, B>(
     count: usize,
     cluster: Option<&Cluster>,
     reads_pipe: impl Fn(usize) -> bool,
@@ -136,7 +126,7 @@ mod tests {
                 reported.borrow_mut().push(result);
                 ControlFlow::<()>::Continue(())
             };
-            assert!(run_in_order(count, None, work, report).await.is_continue());
+            assert!(run_in_order(count, None, |_| false, work, report).await.is_continue());
             assert_eq!(reported.into_inner(), Vec::from_iter(0..count), "seed {seed}");
         }
         assert_eq!(most_ahead.get(), 4);
@@ -160,7 +150,7 @@ mod tests {
                 unreported.set(unreported.get() - 1);
                 ControlFlow::<()>::Continue(())
             };
-            assert!(run_in_order_with_pipes(20, None, |index| is_pipe[index], work, report).await.is_continue());
+            assert!(run_in_order(20, None, |index| is_pipe[index], work, report).await.is_continue());
         }
     }
 }

@@ -24,7 +24,7 @@ use crate::keystore::{CatalogEntry, KeyStore, OriginalImageHash, UserIdentity};
 use crate::sharing::{SealedImageFile, UserSession};
 
 /// Minimum length of an ID prefix. A shorter argument is treated as a mistyped file name.
-const MIN_ID_DIGITS: usize = 4;
+pub const MIN_ID_DIGITS: usize = 4;
 
 pub struct ScanOptions {
     pub wanted: Wanted,

@@ -266,10 +266,11 @@ impl<'a> PermissionChanges<'a> {
         let name = self.change.grantee().unwrap_or_default().to_owned();
         let selects_nothing = self.plan.changes.is_empty() && self.plan.withheld.is_empty();
         for (index, &entry) in entries.iter().enumerate() {
+            let path = PathBuf::from(&self.inputs[index].label);
             match self.plan.unmatched.get(&index) {
                 None => scan.mark_handled(entry),
                 Some(Unmatched::NotEncrypted) if self.is_unshared_edit(&self.inputs[index]) => {
-                    scan.fail(entry, BatchError::UnsharedEdit { path: self.inputs[index].label.clone().into() });
+                    scan.fail(entry, BatchError::UnsharedEdit { path });
                 }
                 Some(Unmatched::NotEncrypted) => {}
                 Some(Unmatched::Lapsed) => scan.skip(entry, SkipReason::Closed),
@@ -280,12 +281,8 @@ impl<'a> PermissionChanges<'a> {
                     scan.fail(entry, BatchError::AmbiguousLink { name: name.clone(), numbers });
                 }
                 Some(Unmatched::AmbiguousCopy(images)) => {
-                    let copies =
-                        images.iter().map(|image| self.photos.read(|_, world| world.catalog.label(*image))).collect();
-                    scan.fail(
-                        entry,
-                        BatchError::AmbiguousOriginal { path: self.inputs[index].label.clone().into(), copies },
-                    );
+                    let copies = images.iter().map(|image| self.photos.read(|_, world| world.catalog.label(*image)));
+                    scan.fail(entry, BatchError::AmbiguousOriginal { path, copies: copies.collect() });
                 }
             }
         }
@@ -307,7 +304,7 @@ impl<'a> PermissionChanges<'a> {
                 return PlannedImage { path: input.label.clone().into(), id, files: Vec::new(), original: None };
             }
             Some(input) => input.label.clone(),
-            None => self.photos.read(|_, world| world.catalog.name(change.image)),
+            None => self.photos.name(change.image),
         };
         PlannedImage { path: id_prefix(change.image).into(), id, files: Vec::new(), original: Some(original.into()) }
     }
@@ -378,10 +375,8 @@ impl<'a> PermissionChanges<'a> {
             photos.yield_to_new_blocks(self.plan.known_blocks, holder, &[image]).await?;
         }
         Ok(response.map(|response| {
-            let (name, link) = photos.read(|_, world| {
-                let link = world.catalog.link(image).and_then(|link| world.links.get(&link));
-                (world.catalog.name(image), link.map(|link| link.number))
-            });
+            let name = photos.name(image);
+            let link = photos.read(|_, world| Some(world.links.get(&world.catalog.link(image)?)?.number));
             AppliedChange { response, name, link, is_related: change.is_related, views_before, expiry_before }
         }))
     }
@@ -393,10 +388,8 @@ impl<'a> PermissionChanges<'a> {
         let expiry = self.expiry();
         self.photos.read(|_, world| {
             let links = world.links.values().filter(|link| !link.copies.is_disjoint(&changed));
-            links
-                .filter(|link| expiry.is_none_or(|expiry| link.until < expiry))
-                .map(|link| (link.name.clone(), link.until))
-                .collect()
+            let sooner = links.filter(|link| expiry.is_none_or(|expiry| link.until < expiry));
+            sooner.map(|link| (link.name.clone(), link.until)).collect()
         })
     }
 }
@@ -451,12 +444,9 @@ impl Photos<'_> {
     async fn given_contents(&self) -> Result<BTreeSet<Contents>, SharingError> {
         let is_holder = |id: &UserId| self.read(|_, world| world.holders.contains_key(id));
         let opened = self.list_ledger().await?.into_iter().filter(|owned| owned.rights.keys().any(is_holder));
-        let offered = self
-            .open_offers()
-            .await?
-            .into_iter()
-            .filter(|offer| offer.to.as_ref().is_some_and(|user| is_holder(&user.id)));
-        let images = opened.map(|owned| owned.image).chain(offered.map(|offer| offer.image));
+        let mut offers = self.open_offers().await?;
+        offers.retain(|offer| offer.to.as_ref().is_some_and(|user| is_holder(&user.id)));
+        let images = opened.map(|owned| owned.image).chain(offers.iter().map(|offer| offer.image));
         let mut given: BTreeSet<Contents> =
             images.map(|image| self.entry_or(CatalogEntry::unknown(image)).contents()).collect();
         self.see(&mut [])?;

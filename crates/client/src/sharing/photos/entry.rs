@@ -98,6 +98,12 @@ pub struct Gave {
     pub path: Option<String>,
 }
 
+impl Gave {
+    pub fn new((image, holder): (ImageId, UserId), contents: Contents, route: Route, number: Option<u64>) -> Gave {
+        Gave { image, contents, holder, route, number, is_own: false, path: None }
+    }
+}
+
 /// How a photo reaches a user.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -133,6 +139,12 @@ pub struct Block {
     pub related: Vec<Contents>,
     /// Whether the block was inferred from what another program did. It then closes nothing.
     pub is_inferred: bool,
+}
+
+impl Block {
+    pub fn new(scope: Scope, from: Option<UnixMillis>, contents: Vec<Contents>) -> Block {
+        Block { scope, from, contents, related: Vec::new(), is_inferred: false }
+    }
 }
 
 /// Frees some contents from the earlier blocks with `scope`, for `to`.

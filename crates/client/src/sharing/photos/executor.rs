@@ -16,13 +16,13 @@ use tokio::sync::OnceCell;
 
 use super::entry::Entry;
 use super::log::PhotoLog;
-use super::observe::is_unusable;
 use super::plan::{Command, Plan, plan};
 use super::record::Record;
 use super::step::{Effect, Step, yield_to_new_blocks};
 use super::world::{Holder, Input, Link, World};
 use crate::api::{ClientError, new_request_id};
 use crate::keystore::CatalogEntry;
+use crate::sharing::owned_images::is_unusable;
 use crate::sharing::{DecryptedShareLink, SharingError, UserSession};
 
 /// An owner's photos, as one command sees them.
@@ -123,6 +123,10 @@ impl<'a> Photos<'a> {
 
     pub(in crate::sharing) fn update<R>(&self, update: impl FnOnce(&mut World) -> R) -> R {
         update(&mut self.state.lock().world)
+    }
+
+    pub(in crate::sharing) fn name(&self, image: ImageId) -> String {
+        self.read(|_, world| world.catalog.name(image))
     }
 
     /// The cluster's time when the command began.

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf, absolute};
 
-use image_cloud_base::id::ImageId;
+use image_cloud_base::id::{ImageId, UserId};
 
 use super::capture_time::{CaptureTime, capture_time};
 use super::entry::{Contents, Entry, Place};
+use super::record::Holding;
 use super::world::Input;
 use super::{Photos, see};
 use crate::keystore::CatalogEntry;
@@ -30,11 +31,8 @@ impl Input {
     }
 
     pub fn of_upload(name: &str, contents: Contents, taken: Option<CaptureTime>) -> Input {
-        Input {
-            taken,
-            place: Some(Place::Name(name.to_owned())),
-            ..Input::new(name.to_owned(), name.to_owned(), contents)
-        }
+        let place = Some(Place::Name(name.to_owned()));
+        Input { taken, place, ..Input::new(name.to_owned(), name.to_owned(), contents) }
     }
 
     pub fn of_copy(label: String, entry: &CatalogEntry) -> Input {
@@ -48,7 +46,12 @@ impl Photos<'_> {
         // An input that an earlier release has encrypted may still be an edit of an album's image, so its guess waits.
         let originals: BTreeSet<&Contents> =
             inputs.iter().filter(|input| input.place.is_some()).map(|input| &input.contents).collect();
-        let is_guess_of_input = |entry: &Entry| matches!(entry, Entry::Seen { contents, place: Some(Place::Guessed(_) | Place::Name(_)), .. } if originals.contains(contents));
+        let is_guess_of_input = |entry: &Entry| match entry {
+            Entry::Seen { contents, place: Some(Place::Guessed(_) | Place::Name(_)), .. } => {
+                originals.contains(contents)
+            }
+            _ => false,
+        };
         let (guesses, others) = self.read(see::unrecorded_places).into_iter().partition(is_guess_of_input);
         self.log(others)?;
         self.find_copies_beside(inputs);
@@ -91,11 +94,8 @@ impl Photos<'_> {
         members: &BTreeSet<ImageId>,
     ) -> Result<(), SharingError> {
         let (candidates, earlier_files) = self.read(|record, world| {
-            let balances: Vec<_> = world
-                .holders
-                .keys()
-                .filter_map(|user| Some((record.balance(&input.contents, *user)?, *user)))
-                .collect();
+            let balance_of = |user: &UserId| Some((record.balance(&input.contents, *user)?, *user));
+            let balances: Vec<Holding> = world.holders.keys().filter_map(balance_of).collect();
             let mut images =
                 BTreeSet::from_iter(world.catalog.copies_named(&input.contents, &input.name).iter().copied());
             images.extend(balances.iter().map(|(image, _)| *image));

@@ -1,11 +1,10 @@
 //! Reads the balances that a plan depends on. The ledger lists a copy only after its first use, so any other copy costs
 //! a request of its own.
 
-use std::collections::{BTreeMap, BTreeSet, btree_map};
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt, stream};
 use image_cloud_base::id::ImageId;
-use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::sharing_api::OwnedImage;
 
 use super::Photos;
@@ -13,10 +12,9 @@ use super::entry::Contents;
 use super::record::Record;
 use super::world::{CopyState, World};
 use crate::api::{ClientError, new_request_id};
+use crate::sharing::owned_images::is_unusable;
+use crate::sharing::permissions::MAX_CONCURRENT_QUERIES;
 use crate::sharing::{SealedImageFile, SharingError};
-
-/// Up to this many copies are asked for at once, instead of listing all of the owner's.
-const MAX_CONCURRENT_QUERIES: usize = 16;
 
 /// How much a command must know of the copies of its photos.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -54,8 +52,14 @@ impl Photos<'_> {
             self.read(|_, world| world.catalog.link(*image).is_some_and(|link| !world.links.contains_key(&link)))
         };
         states.extend(wanted.extract_if(.., has_ended).map(|image| (image, None)));
+        // A few copies are asked for at once, instead of listing all of the owner's.
         if wanted.len() > MAX_CONCURRENT_QUERIES {
-            let mut listed = self.listed_states(&wanted).await?;
+            let mut listed = BTreeMap::new();
+            for owned in self.list_ledger().await?.into_iter().filter(|owned| wanted.contains(&owned.image)) {
+                listed.insert(owned.image, Some(listed_state(owned)));
+            }
+            let retired = self.session.with_retired_key(listed.keys().filter_map(|image| self.header(*image))).await?;
+            listed.extend(retired.into_iter().map(|image| (image, None)));
             let has_holders = self.read(|_, world| !world.holders.is_empty());
             wanted.retain(|image| match listed.get(image) {
                 Some(Some(state)) => self.read(|record, world| needs_terms(record, world, *image, state)),
@@ -74,30 +78,6 @@ impl Photos<'_> {
             world.notes.extend(notes.readable.into_iter().map(|(image, holder, note)| ((image, holder), note)));
         });
         Ok(())
-    }
-
-    async fn listed_states(
-        &self,
-        wanted: &BTreeSet<ImageId>,
-    ) -> Result<BTreeMap<ImageId, Option<CopyState>>, ClientError> {
-        let mut states = BTreeMap::new();
-        // The list does not show that a key was retired. One request settles all the copies of a key.
-        let mut is_retired = BTreeMap::new();
-        for owned in self.list_ledger().await?.into_iter().filter(|owned| wanted.contains(&owned.image)) {
-            let image = owned.image;
-            let mut state = Some(listed_state(owned));
-            if let Some(file) = self.header(image) {
-                let key = file.header.public.key_id;
-                if let btree_map::Entry::Vacant(verdict) = is_retired.entry(key) {
-                    let error = self.session.current_rights(&file).await.err();
-                    verdict
-                        .insert(error.and_then(|error| error.member_problem_code()) == Some(ProblemCode::WrongCluster));
-                }
-                state = state.filter(|_| !is_retired[&key]);
-            }
-            states.insert(image, state);
-        }
-        Ok(states)
     }
 
     pub(super) async fn list_ledger(&self) -> Result<Vec<OwnedImage>, ClientError> {
@@ -126,11 +106,6 @@ impl Photos<'_> {
             Err(error) => Err(error),
         }
     }
-}
-
-/// Whether the cluster says that nobody can open the image any more.
-pub(super) fn is_unusable(error: &ClientError) -> bool {
-    matches!(error.member_problem_code(), Some(ProblemCode::Denied | ProblemCode::BadImage | ProblemCode::WrongCluster))
 }
 
 fn listed_state(owned: OwnedImage) -> CopyState {

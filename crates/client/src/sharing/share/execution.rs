@@ -76,11 +76,11 @@ impl<'a> Execution<'a> {
             }
         }
         self.photos.see(&mut self.inputs)?;
-        let originals = self
-            .inputs
-            .iter()
-            .filter_map(|input| Some((input.place.as_ref().and_then(Place::path)?.to_owned(), input.contents.clone())));
-        self.photos.update(|world| world.originals.extend(originals));
+        for input in &self.inputs {
+            if let Some(path) = input.place.as_ref().and_then(Place::path) {
+                self.photos.update(|world| world.originals.insert(path.to_owned(), input.contents.clone()));
+            }
+        }
         let wants_files = !self.users.is_empty() || self.sharer.request.links.is_empty();
         for (source, input) in self.sources.iter().zip(&mut self.inputs).filter(|_| wants_files) {
             // Any other destination was named by the user, who expects a new file there.
@@ -261,7 +261,7 @@ impl<'a> Execution<'a> {
 
     /// Names an image in a failure.
     pub(super) fn label(&self, input: Option<usize>, image: Option<ImageId>) -> Option<String> {
-        let of_image = || image.map(|image| self.photos.read(|_, world| world.catalog.name(image)));
+        let of_image = || image.map(|image| self.photos.name(image));
         input.map(|input| self.inputs[input].label.clone()).or_else(of_image)
     }
 

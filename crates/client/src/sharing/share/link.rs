@@ -81,6 +81,7 @@ impl Execution<'_> {
     async fn draft<'u>(&'u self, update: &'u LinkUpdate) -> Result<Draft<'u>, ShareError> {
         let request = self.sharer.request;
         let views = update.recipient.views;
+        let now = self.photos.now();
         // The views change first, because they do not depend on the link's list, which may be lost.
         self.run_each(&Vec::from_iter(update.steps.iter().map(|step| vec![step.clone()]))).await?;
         let (mut editor, until) = match update.id.and_then(|id| self.photos.link(id)) {
@@ -94,10 +95,7 @@ impl Execution<'_> {
                 }
                 (editor, until)
             }
-            None => (
-                self.sharer.new_link(&update.recipient, self.photos.now()).await?,
-                request.link_expiry(self.photos.now()),
-            ),
+            None => (self.sharer.new_link(&update.recipient, now).await?, request.link_expiry(now)),
         };
         editor.set_title(request.title.as_deref());
         editor.set_preview(request.preview);
@@ -141,7 +139,7 @@ impl Execution<'_> {
             }
             (None, Some(image)) => {
                 let (file, _) = self.read_copy(image).await?;
-                let name = self.photos.read(|_, world| world.catalog.name(image));
+                let name = self.photos.name(image);
                 (name, self.photos.session.open_as_owner(&file).await?.into())
             }
             (None, None) => {
@@ -231,11 +229,8 @@ impl Execution<'_> {
         for &Uploaded { planned, copy, .. } in uploaded {
             state.copies.extend(planned.image.map(|image| (image, copy)));
             if let Some(views) = planned.views {
-                self.photos.session.identity.note_permission(
-                    copy,
-                    id,
-                    Allowance::Views(views).applied_to(initial_balance),
-                )?;
+                let balance = Allowance::Views(views).applied_to(initial_balance);
+                self.photos.session.identity.note_permission(copy, id, balance)?;
             }
         }
         self.save_album(record)

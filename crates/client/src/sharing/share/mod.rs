@@ -11,14 +11,12 @@ mod request;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::ops::ControlFlow;
-use std::panic::resume_unwind;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use image_cloud_base::id::UserId;
 use image_cloud_base::protocol::user::User;
-use image_cloud_base::task::spawn_blocking;
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
@@ -34,7 +32,7 @@ use super::batch::{BatchOutputs, run_in_order};
 use super::output_file::OverwritePolicy;
 use super::photos::plan::Command;
 use super::photos::{Detail, Photos};
-use super::{SharingError, UserSession};
+use super::{SharingError, UserSession, blocking};
 
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -97,6 +95,7 @@ pub(super) struct Sharer<'a> {
     pub request: &'a ShareRequest,
     on_event: &'a ShareEventFn<'a>,
     outcome: Mutex<ShareOutcome>,
+    reported_failures: Mutex<BTreeSet<(Option<String>, String)>>,
     outputs: BatchOutputs,
     /// Images with the same output path take turns holding its lock.
     output_path_locks: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
@@ -112,6 +111,7 @@ impl<'a> Sharer<'a> {
             request,
             on_event,
             outcome: Mutex::default(),
+            reported_failures: Mutex::default(),
             outputs: BatchOutputs::new(current_directory, OverwritePolicy::Refuse, protected_inputs),
             output_path_locks: Mutex::default(),
         }
@@ -169,7 +169,9 @@ impl<'a> Sharer<'a> {
             ControlFlow::Continue(())
         };
         let no_network_throttle = None;
-        match run_in_order(items.len(), no_network_throttle, |index, _turn| work(&items[index]), report_or_stop).await {
+        let reads_pipe = |_| false;
+        let start = |index: usize, _turn| work(&items[index]);
+        match run_in_order(items.len(), no_network_throttle, reads_pipe, start, report_or_stop).await {
             ControlFlow::Continue(()) => Ok(()),
             ControlFlow::Break(error) => Err(error),
         }
@@ -206,6 +208,10 @@ impl<'a> Sharer<'a> {
 
     /// Records a failure. `image` is `None` if the failure does not concern a single image.
     pub fn fail(&self, image: Option<String>, error: ShareError) {
+        // An image can fail for its links, and again for its users.
+        if !self.reported_failures.lock().insert((image.clone(), error.to_string())) {
+            return;
+        }
         if let Some(image) = &image {
             (self.on_event)(ShareEvent::ImageFailed { image, reason: &error.to_string() });
         }
@@ -240,11 +246,6 @@ impl<'a> Sharer<'a> {
         }
         std::mem::take(&mut self.outcome.lock())
     }
-}
-
-/// Runs file I/O or image processing on another thread, so that it overlaps with other images and with uploads.
-async fn blocking<R: Send + 'static>(work: impl FnOnce() -> R + Send + 'static) -> R {
-    spawn_blocking(work).await.unwrap_or_else(|error| resume_unwind(error.into_panic()))
 }
 
 /// Whether the cluster rejected the request for a reason that a retry cannot change.

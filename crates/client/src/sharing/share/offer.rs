@@ -206,9 +206,8 @@ impl Execution<'_> {
         }
         match self.photos.session.upload_blob(file, metadata).await {
             Err(error) if storage == ClusterStorage::Preferred => {
-                report
-                    .warnings
-                    .push(ShareWarning::NotStored { image: report.input.clone(), reason: error.to_string() });
+                let warning = ShareWarning::NotStored { image: report.input.clone(), reason: error.to_string() };
+                report.warnings.push(warning);
                 Ok(None)
             }
             result => result,
@@ -221,7 +220,7 @@ impl Execution<'_> {
         let album = self.album.lock().as_ref().map(|record| record.album.name.clone());
         let cached =
             album.as_ref().and_then(|_| identity.preview_metadata(image)).filter(|cached| cached.album == album);
-        let name = Some(self.photos.read(|_, world| world.catalog.name(image)));
+        let name = Some(self.photos.name(image));
         let metadata = PreviewMetadata { name, album, preview: cached.and_then(|cached| cached.preview) };
         let input = input.filter(|input| self.inputs[*input].encrypted.is_none() && metadata.preview.is_none());
         let Some((kind, input)) = self.sharer.request.preview.zip(input) else { return Ok(metadata) };

@@ -199,11 +199,8 @@ impl fmt::Display for ShareWarning {
             }
             ShareWarning::Withheld(images) => {
                 let inputs: BTreeSet<&String> = images.iter().map(|image| &image.input).collect();
-                write!(
-                    formatter,
-                    "withheld {} that you had taken away",
-                    pluralize(inputs.len() as u64, "image", "images")
-                )
+                let count = pluralize(inputs.len() as u64, "image", "images");
+                write!(formatter, "withheld {count} that you had taken away")
             }
             ShareWarning::SamePhoto { image, same_as } => {
                 write!(formatter, "skipped {image}: it is the same photo as {same_as}")

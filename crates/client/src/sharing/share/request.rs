@@ -1,8 +1,6 @@
 //! The inputs of a share: a [`ShareRequest`] has the recipients and options, and each [`ImageSource`] is one image.
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
@@ -18,7 +16,7 @@ use image_cloud_image::seal::sanitize_name;
 use image_cloud_image::{ImageSizeLimits, PreviewKind, has_sealed_prefix};
 
 use super::{ShareError, blocking};
-use crate::sharing::batch::read_prefix;
+use crate::sharing::batch::{file_name, read_first_bytes};
 use crate::sharing::output_file::{OutputDestination, default_sealed_name};
 use crate::sharing::photos::plan::Expiry;
 use crate::sharing::{MAX_NAME_CHARS, ShareLinkImageCopy, time_after};
@@ -143,7 +141,7 @@ impl ImageSource {
     /// An image file. Its encrypted copy is saved next to it as `locked_NAME.png`.
     pub fn file(path: impl Into<PathBuf>) -> ImageSource {
         let path = path.into();
-        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let name = file_name(&path);
         let destination = OutputDestination::Numbered(path.with_file_name(default_sealed_name(&path)));
         ImageSource { name, contents: SourceContents::File(path), destination }
     }
@@ -176,17 +174,8 @@ impl ImageSource {
     /// Removes duplicates: if several paths lead to the same file, only the first is kept.
     pub(in crate::sharing) fn distinct(sources: &[ImageSource]) -> Vec<&ImageSource> {
         let mut seen = BTreeSet::new();
-        let mut distinct = Vec::new();
-        for source in sources {
-            let id = source.path().and_then(|path| file_id(path).ok());
-            let is_new = match id {
-                Some(id) => seen.insert(id),
-                None => true,
-            };
-            if is_new {
-                distinct.push(source);
-            }
-        }
+        let mut distinct = Vec::from_iter(sources);
+        distinct.retain(|source| source.path().and_then(|path| file_id(path).ok()).is_none_or(|id| seen.insert(id)));
         distinct
     }
 
@@ -218,36 +207,15 @@ impl ImageSource {
 /// Reads up to the general file size limit, because the file may be encrypted, or a photo that a link scales down. The
 /// limit of its kind is checked when it is processed, so a file that exceeds both is rejected with that one.
 fn read_image_file(path: PathBuf, limits: &ImageSizeLimits) -> Result<Bytes, ShareError> {
-    match read_up_to(&path, limits.max_file_bytes()) {
-        Ok(LimitedRead::Complete(bytes)) => Ok(bytes.into()),
-        Ok(LimitedRead::TooLarge { prefix }) if has_sealed_prefix(&prefix) => {
+    let limit = limits.max_file_bytes();
+    match read_first_bytes(&path, limit + 1) {
+        Ok(bytes) if bytes.len() as u64 <= limit => Ok(bytes.into()),
+        Ok(bytes) if has_sealed_prefix(&bytes) => {
             Err(ShareError::TooLarge { path, mebibytes: limits.sealed_bytes >> 20 })
         }
-        Ok(LimitedRead::TooLarge { .. }) => {
-            Err(ShareError::OriginalTooLarge { path, mebibytes: limits.original_bytes >> 20 })
-        }
+        Ok(_) => Err(ShareError::OriginalTooLarge { path, mebibytes: limits.original_bytes >> 20 }),
         Err(source) => Err(ShareError::Unreadable { path, source }),
     }
-}
-
-enum LimitedRead {
-    Complete(Vec<u8>),
-    TooLarge { prefix: Vec<u8> },
-}
-
-fn read_up_to(path: &Path, limit: u64) -> io::Result<LimitedRead> {
-    let file = File::open(path)?;
-    let reported_size = file.metadata()?.len();
-    if reported_size > limit {
-        return Ok(LimitedRead::TooLarge { prefix: read_prefix(path)? });
-    }
-    // A pipe or a growing file is longer than its reported size. Reading one extra byte shows if it exceeds the limit.
-    let mut bytes = Vec::with_capacity(reported_size as usize + 1);
-    file.take(limit + 1).read_to_end(&mut bytes)?;
-    if bytes.len() as u64 > limit {
-        return Ok(LimitedRead::TooLarge { prefix: bytes });
-    }
-    Ok(LimitedRead::Complete(bytes))
 }
 
 #[cfg(test)]
@@ -274,7 +242,7 @@ mod tests {
     fn file_size_limit_is_inclusive_and_reported_in_mebibytes() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("a.png");
-        File::create(&path).unwrap().set_len(3 << 20).unwrap();
+        std::fs::File::create(&path).unwrap().set_len(3 << 20).unwrap();
         let limits = |sealed_mib| ImageSizeLimits::from_config(1, sealed_mib, 0, 1);
         assert_eq!(read_image_file(path.clone(), &limits(3)).unwrap().len(), 3 << 20);
         assert!(matches!(read_image_file(path, &limits(2)), Err(ShareError::OriginalTooLarge { mebibytes: 1, .. })));

@@ -271,11 +271,8 @@ pub async fn revoke_views(
         session.withdraw_share_link(link).await.map_err(api_error)?;
     }
     let related = changes.iter().filter(|change| change.is_related && change.views_before > 0);
-    let names = Vec::from_iter(related.map(|change| change.name.clone()));
-    let note = format!(
-        "Also closed, because it may be the same photo: {}. To undo that, use +1 view there.",
-        list_briefly(&names)
-    );
+    let names = list_briefly(related.map(|change| change.name.clone()));
+    let note = format!("Also closed, because it may be the same photo: {names}. To undo that, use +1 view there.");
     Ok(Json((!names.is_empty()).then_some(note)))
 }
 
@@ -284,10 +281,8 @@ pub async fn grant_view(
     gallery: Data<GalleryAppState>,
     Query(ImageRecipientUrlQuery { image, recipient }): Query<ImageRecipientUrlQuery>,
 ) -> JsonResult<Option<String>> {
-    let changes =
-        change_permission(&gallery, image, PermissionChange::Grant { grantee: recipient.to_string(), views: 1 })
-            .await?;
-    if changes.is_empty() {
+    let grant = PermissionChange::Grant { grantee: recipient.to_string(), views: 1 };
+    if change_permission(&gallery, image, grant).await?.is_empty() {
         return Err(api_error("this share link no longer has the image; hint: reload the page"));
     }
     Ok(Json(None))

@@ -2,21 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use image_cloud_base::units::format::format_list;
+use image_cloud_base::units::format::list_names;
 
 use crate::sharing::photos::{WithheldImage, WithheldReason};
 use crate::sharing::{ShareOutcome, ShareWarning};
 
-const MAX_LISTED_NAMES: usize = 3;
-
 /// Joins the first few distinct names, and counts the others.
-pub fn list_briefly(names: &[String]) -> String {
-    let names = BTreeSet::from_iter(names);
-    let mut listed: Vec<String> = names.iter().take(MAX_LISTED_NAMES).map(|name| (*name).clone()).collect();
-    if names.len() > listed.len() {
-        listed.push(format!("{} more", names.len() - listed.len()));
-    }
-    format_list(listed)
+pub fn list_briefly(names: impl IntoIterator<Item = String>) -> String {
+    list_names(&Vec::from_iter(BTreeSet::from_iter(names)))
 }
 
 pub fn describe_withheld(images: &[WithheldImage]) -> Option<String> {
@@ -25,8 +18,8 @@ pub fn describe_withheld(images: &[WithheldImage]) -> Option<String> {
         WithheldReason::Expired => "to give it back, run `client expire` or `client share --restore`",
         _ => "to give it back, use +1 view in the photo's details, or run `client share --restore`",
     };
-    let inputs = list_briefly(&Vec::from_iter(images.iter().map(|image| image.input.clone())));
-    let recipients = list_briefly(&Vec::from_iter(images.iter().filter_map(|image| image.recipient.clone())));
+    let inputs = list_briefly(images.iter().map(|image| image.input.clone()));
+    let recipients = list_briefly(images.iter().filter_map(|image| image.recipient.clone()));
     Some(format!("withheld {inputs} from {recipients}, because you took it or a related photo away; hint: {hint}"))
 }
 

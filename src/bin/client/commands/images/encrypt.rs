@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use image_cloud_base::id::UserId;
+use image_cloud_base::units::format::list_names;
 use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::Cluster;
 use image_cloud_client::sharing::batch::{BatchError, BatchOutputs, PlannedImage};
@@ -15,7 +16,6 @@ use image_cloud_client::sharing::seal_batch::{OwnerTerms, SavedSeal, SealBatch, 
 use image_cloud_client::sharing::{ShareOptions, ShareWarning, UserSession, time_after};
 use serde_json::{Value, json};
 
-use crate::support::batch::list_names;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CommandError, all_withheld_error, insert_before_hints};
 use crate::support::image_arguments::InputImagesArgument;

@@ -17,7 +17,6 @@ use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::sharing::Album;
 use image_cloud_client::sharing::albums::AlbumEdit;
 use image_cloud_client::sharing::batch::{BatchInputs, is_pipe};
-use image_cloud_client::sharing::names::fold_name;
 use image_cloud_client::sharing::photos::WithheldImage;
 use image_cloud_client::sharing::{
     ImageSource, LinkRecipient, ShareError, ShareOutcome, ShareWarning, UserSession, parse_display_name,
@@ -129,7 +128,7 @@ pub async fn run(
 
     let session = user.open(target).await?;
     let Some(name) = name else { return list_albums(&session, output, target) };
-    let existing = find_album(session.identity.readable_albums().readable, &name);
+    let existing = session.identity.readable_album(&name);
     if !is_edit {
         return show_album(&name, existing, &session, output, target).await;
     }
@@ -210,14 +209,6 @@ fn check_image_paths(paths: &ImagePaths) -> Result<(), CommandError> {
         return Err(CommandError::new(CliExitCode::Usage, message));
     }
     Ok(())
-}
-
-/// Finds an album by name, ignoring case and Unicode normalization. An exact match takes precedence.
-fn find_album(mut albums: Vec<Album>, name: &str) -> Option<Album> {
-    if let Some(index) = albums.iter().position(|album| album.name == name) {
-        return Some(albums.remove(index));
-    }
-    albums.into_iter().find(|album| fold_name(&album.name) == fold_name(name))
 }
 
 /// Whether an edit has left the cluster different from the album.
@@ -347,12 +338,6 @@ mod tests {
 
     fn album(name: &str) -> Album {
         Album { name: name.to_owned(), ..Album::default() }
-    }
-
-    #[test]
-    fn exact_name_wins_over_another_case() {
-        let find = |name: &str| find_album(vec![album("Home"), album("trip"), album("Trip")], name);
-        assert_eq!(["Trip", "HOME", "Work"].map(find), [Some(album("Trip")), Some(album("Home")), None]);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::user::UnixMillis;
-use image_cloud_base::units::format::pluralize;
+use image_cloud_base::units::format::{list_names, pluralize};
 use image_cloud_client::sharing::RemovedGrantee;
 use image_cloud_client::sharing::SharingError;
 use image_cloud_client::sharing::batch::{BatchError, PlannedImage};
@@ -16,7 +16,6 @@ use image_cloud_client::sharing::photos::{
 use serde_json::json;
 
 use super::view::format_views_left;
-use crate::support::batch::list_names;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError, all_withheld_error, with_user_flag};
 use crate::support::image_arguments::ImagePaths;

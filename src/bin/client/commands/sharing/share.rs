@@ -125,12 +125,8 @@ pub async fn run(
     let album = None;
     let undo = |image: &WithheldImage| {
         let storage = if arguments.no_keep { " --no-keep" } else { "" };
-        format!(
-            "client share {}{}{}{storage} --restore",
-            input_argument(image),
-            recipient_flag(image),
-            expires_flag(arguments.expires)
-        )
+        let expires = expires_flag(arguments.expires);
+        format!("client share {}{}{expires}{storage} --restore", input_argument(image), recipient_flag(image))
     };
     let printer = SharePrinter::new(reporter, &session, album, &batch.runner, &undo);
     let bar = &batch.runner.bar;

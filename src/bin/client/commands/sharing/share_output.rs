@@ -1,6 +1,5 @@
 //! Prints the progress and the outcome of `client share` and `client album`.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -11,7 +10,6 @@ use image_cloud_client::sharing::{
     AlbumRemoval, LinkChange, SentOffer, ShareEvent, ShareFailure, ShareOutcome, ShareWarning, SharedImage, SharedLink,
     UserSession,
 };
-use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use crate::support::batch::Batch;
@@ -33,9 +31,6 @@ pub struct SharePrinter<'a> {
     pub runner: Batch,
     /// The number of [`ShareEvent::Image`] events so far.
     reported_images: AtomicUsize,
-    /// The `(image, reason)` pairs reported so far. An unreadable image fails once for links and once for users,
-    /// but is reported only once.
-    reported_failures: Mutex<BTreeSet<(String, String)>>,
 }
 
 impl<'a> SharePrinter<'a> {
@@ -54,7 +49,6 @@ impl<'a> SharePrinter<'a> {
             undo,
             runner: runner.without_total(),
             reported_images: AtomicUsize::new(0),
-            reported_failures: Mutex::default(),
         }
     }
 
@@ -86,7 +80,10 @@ impl<'a> SharePrinter<'a> {
                 }
                 self.print_report(self.link_report(link));
             }
-            ShareEvent::ImageFailed { image, reason } => self.report_failure_once(image, reason),
+            ShareEvent::ImageFailed { image, reason } => {
+                let error = CommandError::new(CliExitCode::Failure, reason);
+                self.runner.fail(image.to_owned(), error.with_path(Path::new(image)));
+            }
             ShareEvent::Removal(removal) => self.print_report(self.removal_report(removal)),
             _ => {}
         }
@@ -97,24 +94,11 @@ impl<'a> SharePrinter<'a> {
         self.runner.print(|| self.reporter.print(&report));
     }
 
-    fn report_failure_once(&self, image: &str, reason: &str) {
-        let is_new = self.reported_failures.lock().insert((image.to_owned(), reason.to_owned()));
-        if is_new {
-            let error = CommandError::new(CliExitCode::Failure, reason);
-            self.runner.fail(image.to_owned(), error.with_path(Path::new(image)));
-        }
-    }
-
     /// Prints the summary, and fails if anything failed. `input_count` is the number of images given.
     pub fn finish(self, outcome: ShareOutcome, input_count: usize) -> Result<(), CommandError> {
-        let mut seen = BTreeSet::new();
         let mut image_errors = Vec::new();
         let mut general_errors = Vec::new();
         for failure in outcome.failures {
-            let is_new = seen.insert((failure.image.clone(), failure.error.to_string()));
-            if !is_new {
-                continue;
-            }
             let is_about_image = failure.image.is_some();
             let error = explain_timeout(self.cluster, command_error(failure));
             if is_about_image {
@@ -123,8 +107,7 @@ impl<'a> SharePrinter<'a> {
                 general_errors.push(error);
             }
         }
-        // `report_failure_once` recorded the failed images with a generic exit code, because events have none. Replace
-        // those errors with the real ones.
+        // Events have no exit code, so the failed images were recorded with a generic one.
         self.runner.replace_latest_errors(image_errors);
 
         // The last general error fails the command, and the earlier ones are listed as its causes.

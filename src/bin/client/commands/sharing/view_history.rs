@@ -216,8 +216,8 @@ pub async fn images(arguments: &ListImagesArguments, target: &ClusterConnectionA
     let catalog = session.identity.readable_catalog_entries();
     let mut recipients = Recipients::new();
     let images = if let Some(name) = &arguments.to {
-        recipients = find_recipients(&session, Some(name)).await?;
-        let list = open_images(&session, &recipients, &catalog.readable, usize::MAX, &target.limits()).await?;
+        recipients = find_recipients(&session, name).await?;
+        let list = open_images(&session, &recipients, &catalog.readable, &target.limits()).await?;
         if let Some(error) = catalog.error {
             warn(format!("the list may lack an image: {error}"));
         }

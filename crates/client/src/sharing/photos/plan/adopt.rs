@@ -39,8 +39,7 @@ impl Planner<'_> {
             inferred.entry((scope, None)).or_default().insert(contents);
         }
         for ((scope, from), contents) in inferred {
-            let contents = Vec::from_iter(contents);
-            self.log(Entry::Block(Block { scope, from, contents, related: Vec::new(), is_inferred: true }));
+            self.log(Entry::Block(Block { is_inferred: true, ..Block::new(scope, from, Vec::from_iter(contents)) }));
         }
     }
 
@@ -84,15 +83,8 @@ impl Planner<'_> {
         let is_own = !is_shared || self.record.balance(&contents, holder).is_some();
         let path = guess_place(entry).path().filter(|_| is_shared).map(str::to_owned);
         for (route, number) in numbers {
-            self.log(Entry::Gave(Gave {
-                image,
-                contents: contents.clone(),
-                holder,
-                route,
-                number,
-                is_own,
-                path: path.clone(),
-            }));
+            let gave = Gave::new(holding, contents.clone(), route, number);
+            self.log(Entry::Gave(Gave { is_own, path: path.clone(), ..gave }));
         }
     }
 

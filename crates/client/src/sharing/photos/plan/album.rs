@@ -103,13 +103,7 @@ impl Planner<'_> {
             changes.remove_images.iter().map(|image| self.world.catalog.contents(*image)).collect();
         let contents = self.record.versions_of(&self.record.photos_of(&removed));
         if !contents.is_empty() {
-            self.log(Entry::Block(Block {
-                scope: scope.clone(),
-                from: None,
-                contents,
-                related: Vec::new(),
-                is_inferred: false,
-            }));
+            self.log(Entry::Block(Block::new(scope.clone(), None, contents)));
         }
     }
 
@@ -178,11 +172,8 @@ impl Planner<'_> {
             let is_new = kept.is_empty();
             if is_new {
                 // Any file will do, but one with a user's views spares them a move.
-                let reusable = input
-                    .files
-                    .iter()
-                    .copied()
-                    .filter(|image| self.world.can_open(*image) && self.inherited_expiry(Some(*image)).is_none());
+                let is_lasting = |image| self.world.can_open(image) && self.inherited_expiry(Some(image)).is_none();
+                let reusable = input.files.iter().copied().filter(|image| is_lasting(*image));
                 let has_views =
                     |image: &ImageId| self.world.holders_of(*image).iter().any(|holder| self.has_gift(*image, *holder));
                 let Some(image) = input.encrypted.or_else(|| reusable.min_by_key(|image| !has_views(image))) else {
@@ -203,13 +194,8 @@ impl Planner<'_> {
             }
         }
         for image in by_photo.into_values().flatten() {
-            members.push(Member {
-                image,
-                contents: catalog.contents(image),
-                input: None,
-                replaces: Vec::new(),
-                is_new: false,
-            });
+            let contents = catalog.contents(image);
+            members.push(Member { image, contents, input: None, replaces: Vec::new(), is_new: false });
         }
         members
     }
@@ -229,7 +215,7 @@ impl Planner<'_> {
             }
         }
         for (holding, gift) in ended {
-            let (image, holder) = holding;
+            let (_, holder) = holding;
             let mut steps = Vec::new();
             // A grant only added to the views of the other routes.
             let other_routes: Vec<&Route> =
@@ -249,9 +235,8 @@ impl Planner<'_> {
                 *self.plan.kept_directly.entry(holder).or_default() += 1;
             }
             for route in [Route::Grant, route.clone()].into_iter().filter(|route| gift.numbers.contains_key(route)) {
-                let contents = gift.contents.clone();
-                let gave = Gave { image, contents, holder, route, number: None, is_own: gift.is_own, path: None };
-                steps.push(Step::Log(Entry::Gave(gave)));
+                let gave = Gave::new(holding, gift.contents.clone(), route, None);
+                steps.push(Step::Log(Entry::Gave(Gave { is_own: gift.is_own, ..gave })));
             }
             self.plan.repairs.push(steps);
         }
@@ -335,7 +320,7 @@ impl Planner<'_> {
         let (target, until) = match outcome {
             Ok(outcome) => outcome,
             Err(withheld) => {
-                if member.input.is_some() || (is_named && self.inputs.is_empty()) || changes.lists_all_withheld {
+                if self.reports_withheld(changes, member, is_named) {
                     self.plan.withheld.push(withheld.for_user(name, wish.number));
                 }
                 return;
@@ -385,6 +370,11 @@ impl Planner<'_> {
             }
             (_, None) => None,
         }
+    }
+
+    /// Whether the edit concerns a member that is withheld from a recipient. `is_named` says that it names them.
+    pub(super) fn reports_withheld(&self, changes: &AlbumChanges, member: &Member, is_named: bool) -> bool {
+        member.input.is_some() || (is_named && self.inputs.is_empty()) || changes.lists_all_withheld
     }
 
     pub(super) fn member_label(&self, member: &Member) -> String {

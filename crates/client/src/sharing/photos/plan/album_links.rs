@@ -130,13 +130,9 @@ impl Planner<'_> {
             let is_held = copy.is_some_and(|copy| world.is_held((copy, id)));
             match self.verdict(scopes, &member.contents, is_held) {
                 Verdict::Withhold(bar) => {
-                    if member.input.is_some()
-                        || (update.is_named && self.inputs.is_empty())
-                        || changes.lists_all_withheld
-                    {
-                        self.plan
-                            .withheld
-                            .push(self.withheld(&self.member_label(member), &bar).for_link(&update.recipient));
+                    if self.reports_withheld(changes, member, update.is_named) {
+                        let withheld = self.withheld(&self.member_label(member), &bar);
+                        self.plan.withheld.push(withheld.for_link(&update.recipient));
                     }
                 }
                 Verdict::Give { .. } if changes.only_removes => {}
@@ -146,11 +142,8 @@ impl Planner<'_> {
                         let views = number.views(used + world.permission((copy, id)).used(), !is_held);
                         let left = world.permission((copy, id)).left();
                         let changes_nothing = |views: &Views| [Views::AtLeast(0), Views::Exactly(left)].contains(views);
-                        update.steps.extend(
-                            views
-                                .filter(|views| !changes_nothing(views))
-                                .map(|views| Step::SetViews((copy, id), views)),
-                        );
+                        let views = views.filter(|views| !changes_nothing(views));
+                        update.steps.extend(views.map(|views| Step::SetViews((copy, id), views)));
                         update.limits.extend(update.new_expiry.and(until).map(|until| (copy, until)));
                         continue;
                     }
@@ -201,10 +194,8 @@ impl Planner<'_> {
         for member in members {
             let is_known =
                 |image: &ImageId| earlier.copies.contains_key(image) || earlier.allowances.contains_key(image);
-            let source = std::iter::once(member.image)
-                .chain(member.replaces.iter().copied())
-                .find(is_known)
-                .unwrap_or(member.image);
+            let source = std::iter::once(&member.image).chain(&member.replaces).copied().find(is_known);
+            let source = source.unwrap_or(member.image);
             let mut used = earlier.used.get(&source).copied().unwrap_or(0);
             let mut allowance = earlier.allowances.get(&source).copied();
             if let Some(&copy) = earlier.copies.get(&source) {

@@ -86,16 +86,10 @@ impl Planner<'_> {
         let has_lapsed = from.is_some_and(|from| self.world.has_lapsed(from));
         let views = if has_lapsed { Some(Views::AtLeast(new_number(gift, wish))) } else { self.new_views(wish) };
         let is_first = gift.is_none() && wish.route == Route::Direct && matches!(target, Target::New { .. });
+        let placeholder = ImageId([0; 32]);
+        let gave = Gave::new((placeholder, holder), wish.contents.clone(), wish.route.clone(), Some(wish.number));
         let update = GiftUpdate {
-            gave: Gave {
-                image: ImageId([0; 32]),
-                contents: wish.contents.clone(),
-                holder,
-                route: wish.route.clone(),
-                number: Some(wish.number),
-                is_own: wish.is_own,
-                path: wish.path.clone(),
-            },
+            gave: Gave { is_own: wish.is_own, path: wish.path.clone(), ..gave },
             from,
             has_lapsed,
             is_new_route: self.is_missing(wish) || gift.is_none_or(|gift| !gift.numbers.contains_key(&wish.route)),

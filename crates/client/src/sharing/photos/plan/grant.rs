@@ -58,12 +58,8 @@ impl Planner<'_> {
         if let Some(image) = input.encrypted.filter(|image| is_wanted(*image)) {
             return vec![image];
         }
-        let exact: Vec<ImageId> = catalog
-            .copies_named(&input.contents, &input.name)
-            .iter()
-            .copied()
-            .filter(|image| is_wanted(*image))
-            .collect();
+        let mut exact = catalog.copies_named(&input.contents, &input.name).to_vec();
+        exact.retain(|image| is_wanted(*image));
         if !exact.is_empty() {
             return exact;
         }
@@ -149,11 +145,8 @@ impl Planner<'_> {
                     self.copies_of_input(input, |image| world.catalog.link(image).is_none() && !world.has_lapsed(image))
                 }
             };
-            let usable: Vec<ImageId> = all
-                .iter()
-                .copied()
-                .filter(|image| is_named || !self.record.old_copies.contains(&(*image, user)))
-                .collect();
+            let mut usable = all.clone();
+            usable.retain(|image| is_named || !self.record.old_copies.contains(&(*image, user)));
             match usable[..] {
                 [image] => {
                     if served.insert((photo, world.catalog.name(image))) {
@@ -165,9 +158,8 @@ impl Planner<'_> {
                 [] => {
                     let has_lapsed =
                         world.catalog.copies(&input.contents).any(|image| world.catalog.link(image).is_none());
-                    self.plan
-                        .unmatched
-                        .insert(index, if has_lapsed { Unmatched::Lapsed } else { Unmatched::NotEncrypted });
+                    let reason = if has_lapsed { Unmatched::Lapsed } else { Unmatched::NotEncrypted };
+                    self.plan.unmatched.insert(index, reason);
                 }
                 _ => _ = self.plan.unmatched.insert(index, Unmatched::AmbiguousCopy(usable)),
             }
@@ -213,15 +205,8 @@ impl Planner<'_> {
         steps.push(Step::Act { image, action, is_optional: false });
         if !is_link && gift.as_ref().is_none_or(|gift| gift.is_closed || gift.numbers.is_empty()) {
             let is_own = gift.map_or_else(|| self.record.balance(&contents, holder).is_some(), |gift| gift.is_own);
-            steps.push(Step::Log(Entry::Gave(Gave {
-                image,
-                contents,
-                holder,
-                route: Route::Grant,
-                number: Some(0),
-                is_own,
-                path: None,
-            })));
+            let gave = Gave::new((image, holder), contents, Route::Grant, Some(0));
+            steps.push(Step::Log(Entry::Gave(Gave { is_own, ..gave })));
         }
         self.plan.changes.push(Change { image, holder: Some(holder), input: Some(index), is_related: false, steps });
     }

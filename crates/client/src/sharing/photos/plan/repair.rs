@@ -1,7 +1,5 @@
 //! Finishes what an interruption has left undone, and repeats what a restore from a backup has undone.
 
-use image_cloud_base::protocol::user::UnixMillis;
-
 use super::{Difference, Planner};
 use crate::sharing::allowance::Allowance;
 use crate::sharing::photos::record::Holding;
@@ -46,7 +44,7 @@ impl Planner<'_> {
             steps.push(Step::SetViews(holding, Views::Exactly(views)));
         }
         let until = future.iter().filter_map(|bar| bar.from).min();
-        steps.extend(self.expiry_step(holding, until));
+        steps.extend(until.map(|until| Step::ExpireBy(image, until)));
         if let Some(from) = unfinished {
             self.plan.differ(Difference::Missing, holding);
             self.plan.stale_offers.insert((from, holder));
@@ -56,11 +54,5 @@ impl Planner<'_> {
             }
         }
         steps
-    }
-
-    fn expiry_step(&self, (image, _): Holding, until: Option<UnixMillis>) -> Option<Step> {
-        let until = until?;
-        let outlasts = self.world.state(image)?.expires.is_none_or(|expires| until < expires);
-        outlasts.then_some(Step::ExpireBy(image, until))
     }
 }

@@ -11,19 +11,11 @@ use super::{Change, Planner, Unmatched};
 use crate::sharing::photos::entry::{Block, Contents, Entry, Scope};
 use crate::sharing::photos::step::Step;
 
-/// A copy that a command reaches.
-#[derive(Clone, Copy)]
-struct Reached {
-    image: ImageId,
-    /// The input that selects the copy. Other versions and related photos have none.
-    input: Option<usize>,
-    is_related: bool,
-}
-
 impl Planner<'_> {
     pub(super) fn revoke(&mut self, scope: &Scope, recorded: &BTreeSet<Contents>) {
         let world = self.world;
-        for Reached { image, input, is_related } in self.block(scope, None, recorded) {
+        for reached in self.block(scope, None, recorded) {
+            let image = reached.image;
             // Only the cluster knows which link holds an image from another computer.
             let links =
                 world.links.iter().filter(|(id, link)| world.holders.contains_key(id) && link.copies.contains(&image));
@@ -33,7 +25,7 @@ impl Planner<'_> {
             }
             for holder in holders {
                 let steps = vec![Step::Close((image, holder))];
-                self.plan.changes.push(Change { image, holder: Some(holder), input, is_related, steps });
+                self.plan.changes.push(Change { holder: Some(holder), steps, ..reached });
             }
         }
     }
@@ -41,22 +33,16 @@ impl Planner<'_> {
     pub(super) fn expire(&mut self, at: Option<UnixMillis>, recorded: &BTreeSet<Contents>) {
         let inputs = self.inputs;
         self.lift(&[Scope::Everyone], &Scope::Everyone, inputs.iter().map(|input| &input.contents));
-        let mut others = Vec::new();
-        if let Some(at) = at {
-            others = self.block(&Scope::Everyone, Some(at).filter(|at| *at > self.world.now), recorded);
-        } else {
+        let Some(at) = at else {
             self.note_unencrypted_inputs();
-        }
-        let selected = self.act_on_selected(ImageRightsAction::Expire { at });
-        for Reached { image, input, is_related } in others {
-            if let Some(at) = at.filter(|_| !selected.contains(&image) && self.is_in_use(image)) {
-                self.plan.changes.push(Change {
-                    image,
-                    holder: None,
-                    input,
-                    is_related,
-                    steps: vec![Step::ExpireBy(image, at)],
-                });
+            self.act_on_selected(ImageRightsAction::Expire { at: None });
+            return;
+        };
+        let all = self.block(&Scope::Everyone, Some(at).filter(|at| *at > self.world.now), recorded);
+        let selected = self.act_on_selected(ImageRightsAction::Expire { at: Some(at) });
+        for reached in all {
+            if !selected.contains(&reached.image) && self.is_in_use(reached.image) {
+                self.plan.changes.push(Change { steps: vec![Step::ExpireBy(reached.image, at)], ..reached });
             }
         }
     }
@@ -107,8 +93,8 @@ impl Planner<'_> {
         selected.into_keys().collect()
     }
 
-    /// Records a block on the inputs and on `recorded`, and returns the copies that it reaches.
-    fn block(&mut self, scope: &Scope, from: Option<UnixMillis>, recorded: &BTreeSet<Contents>) -> Vec<Reached> {
+    /// Records a block on the inputs and on `recorded`, and returns a change without steps for each copy that it reaches.
+    fn block(&mut self, scope: &Scope, from: Option<UnixMillis>, recorded: &BTreeSet<Contents>) -> Vec<Change> {
         let (inputs, world) = (self.inputs, self.world);
         let mut photos = self.record.photos_of(inputs.iter().map(|input| &input.contents).chain(recorded));
         let mut related = self.record.related(&photos);
@@ -132,31 +118,23 @@ impl Planner<'_> {
         if photos.is_empty() {
             return Vec::new();
         }
-        let block = Block {
-            scope: scope.clone(),
-            from,
-            contents: self.record.versions_of(&photos),
-            related: self.record.versions_of(&related),
-            is_inferred: false,
-        };
-        self.log(Entry::Block(block));
+        let block = Block::new(scope.clone(), from, self.record.versions_of(&photos));
+        self.log(Entry::Block(Block { related: self.record.versions_of(&related), ..block }));
 
+        let change = |image, input, is_related| Change { image, holder: None, input, is_related, steps: Vec::new() };
         let mut reached = Vec::new();
-        let selected_by = |image, index| Reached { image, input: Some(index), is_related: false };
+        for (index, input) in inputs.iter().enumerate() {
+            reached.extend(input.encrypted.map(|image| change(image, Some(index), false)));
+        }
         let mut visited = BTreeSet::new();
-        reached
-            .extend(inputs.iter().enumerate().filter_map(|(index, input)| Some(selected_by(input.encrypted?, index))));
-        for (index, input) in
-            inputs.iter().enumerate().filter(|(_, input)| input.encrypted.is_none() && visited.insert(&input.contents))
-        {
-            reached.extend(world.catalog.copies(&input.contents).map(|image| selected_by(image, index)));
+        for (index, input) in inputs.iter().enumerate() {
+            if input.encrypted.is_none() && visited.insert(&input.contents) {
+                reached.extend(world.catalog.copies(&input.contents).map(|image| change(image, Some(index), false)));
+            }
         }
         for (photos, is_related) in [(&photos, false), (&related, true)] {
-            reached.extend(world.copies_of(&self.record, photos).into_iter().map(|image| Reached {
-                image,
-                input: None,
-                is_related,
-            }));
+            let copies = world.copies_of(&self.record, photos);
+            reached.extend(copies.into_iter().map(|image| change(image, None, is_related)));
         }
         let mut listed = BTreeSet::new();
         reached.retain(|copy| listed.insert(copy.image));

@@ -172,7 +172,7 @@ pub struct LinkCopy {
 pub struct Change {
     pub image: ImageId,
     pub holder: Option<UserId>,
-    /// The input that selects the copy.
+    /// The input that selects the copy. Other versions and related photos have none.
     pub input: Option<usize>,
     /// Whether the copy belongs to a related photo.
     pub is_related: bool,
@@ -220,14 +220,8 @@ pub enum WithheldReason {
 
 impl WithheldImage {
     pub(super) fn new(input: &str, reason: WithheldReason) -> WithheldImage {
-        WithheldImage {
-            input: input.to_owned(),
-            recipient: None,
-            is_link: false,
-            views: None,
-            reason,
-            related_to: None,
-        }
+        let input = input.to_owned();
+        WithheldImage { input, recipient: None, is_link: false, views: None, reason, related_to: None }
     }
 
     pub(super) fn for_user(self, name: String, views: u64) -> WithheldImage {

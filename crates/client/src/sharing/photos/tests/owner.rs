@@ -218,12 +218,8 @@ impl Owner {
             Action::Share { photo, user, number, lifetime, restores } => {
                 let expiry = lifetime.map(|lifetime_ms| Expiry { at: UnixMillis(now.0 + lifetime_ms), lifetime_ms });
                 let inputs = self.input(photo)?;
-                self.execute(
-                    &Command::Share { users: &[(user, number)], links: &[], expiry, restores },
-                    &inputs,
-                    &[user],
-                    None,
-                )
+                let command = Command::Share { users: &[(user, number)], links: &[], expiry, restores };
+                self.execute(&command, &inputs, &[user], None)
             }
             Action::Album { photo, user, number } => {
                 let changes =
