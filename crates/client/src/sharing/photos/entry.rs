@@ -38,6 +38,11 @@ pub enum Entry {
         holder: UserId,
         granted: u64,
     },
+    /// The holder's views are about to be set. Until a number is delivered, they may be fewer than the gift's number.
+    Resetting {
+        image: ImageId,
+        holder: UserId,
+    },
     /// The log explains why the copy has this expiry.
     Expires {
         image: ImageId,

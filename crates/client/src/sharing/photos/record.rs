@@ -55,6 +55,8 @@ pub struct Gift {
     pub is_own: bool,
     /// Whether the views were taken away since the latest giving.
     pub is_closed: bool,
+    /// See [`Entry::Resetting`].
+    pub is_resetting: bool,
     pub path: Option<String>,
 }
 
@@ -79,9 +81,10 @@ impl Record {
             Entry::Closed { image, holder, granted } => {
                 self.closed.insert((image, holder), granted);
                 self.unfinished_moves.remove(&(image, holder));
-                if let Some(gift) = self.gifts.get_mut(&(image, holder)) {
-                    gift.is_closed = true;
-                }
+                self.gifts.entry((image, holder)).and_modify(|gift| gift.is_closed = true);
+            }
+            Entry::Resetting { image, holder } => {
+                self.gifts.entry((image, holder)).and_modify(|gift| gift.is_resetting = true);
             }
             Entry::Expires { image, at } => _ = self.expiries.insert(image, at),
             Entry::Block(block) => self.blocks.push(block),
@@ -126,6 +129,7 @@ impl Record {
             numbers: BTreeMap::new(),
             is_own,
             is_closed: false,
+            is_resetting: false,
             path: None,
         });
         gift.contents = contents;
@@ -133,6 +137,7 @@ impl Record {
         gift.path = path.or(gift.path);
         if let Some(number) = number {
             gift.is_closed &= number == 0 && route != Route::Grant;
+            gift.is_resetting &= number == 0;
             gift.numbers.insert(route, number);
         } else {
             gift.numbers.remove(&route);

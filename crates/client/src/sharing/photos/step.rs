@@ -117,7 +117,8 @@ fn set_views(world: &World, holding: Holding, views: Views) -> Vec<Effect> {
         Views::AtLeast(_) if permission.actual.is_some() => Vec::new(),
         Views::AtLeast(left) | Views::Exactly(left) => {
             let mut effects = act(image, ImageRightsAction::SetQuota { user, left });
-            if left == 0 && permission.left() > 0 {
+            // Without this entry, the empty balance would look like another program's revocation.
+            if left == 0 && permission.actual.is_some() {
                 effects.insert(0, closed(world, holding));
             }
             effects

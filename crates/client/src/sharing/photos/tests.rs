@@ -186,6 +186,9 @@ impl History {
 
     fn expect_result(&mut self, action: Action) {
         let now = self.owner.world.now;
+        if let Action::Expire { photo, .. } = action {
+            self.expiries.retain(|other, _| !with_related(photo).contains(other));
+        }
         match action {
             Action::Revoke { photo, user } => self.expect_closed(photo, user),
             Action::Expire { photo, delay: 0 } => USERS.into_iter().for_each(|user| self.expect_closed(photo, user)),
@@ -195,7 +198,6 @@ impl History {
                 for user in USERS {
                     self.expected(photo, user).closed.remove(&current);
                 }
-                self.expiries.remove(&(1 - photo.min(1)));
                 self.expiries.insert(photo, UnixMillis(now.0 + delay));
             }
             Action::Remove { photo } => USERS.into_iter().for_each(|user| self.assert_removed(photo, user)),

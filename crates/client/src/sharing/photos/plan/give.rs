@@ -110,10 +110,10 @@ impl Planner<'_> {
         let unused = || number.saturating_sub(self.used_views(wish));
         let (Some(current), Some(gift)) = (wish.current, gift) else { return Some(Views::AtLeast(unused())) };
         let permission = self.world.permission((current, wish.holder));
-        if gift.is_closed || number > gift.number() {
-            Some(Views::AtLeast(unused()))
-        } else if number < gift.number() {
+        if number < gift.number() {
             Some(Views::Exactly(unused()))
+        } else if gift.is_closed || gift.is_resetting || number > gift.number() {
+            Some(Views::AtLeast(unused()))
         } else if self.is_missing(wish) {
             Some(Views::AtLeast(permission.noted.map_or_else(unused, |noted| noted.left)))
         } else {

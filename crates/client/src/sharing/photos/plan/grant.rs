@@ -204,9 +204,11 @@ impl Planner<'_> {
         let mut steps = Vec::from_iter(until.map(|until| Step::ExpireBy(image, until)));
         steps.push(Step::Act { image, action, is_optional: false });
         if !is_link && gift.as_ref().is_none_or(|gift| gift.is_closed || gift.numbers.is_empty()) {
+            // A new gift is recorded first. After a crash, its views would otherwise be adopted as a further share.
+            let position = if gift.is_none() { 0 } else { steps.len() };
             let is_own = gift.map_or_else(|| self.record.balance(&contents, holder).is_some(), |gift| gift.is_own);
             let gave = Gave::new((image, holder), contents, Route::Grant, Some(0));
-            steps.push(Step::Log(Entry::Gave(Gave { is_own, ..gave })));
+            steps.insert(position, Step::Log(Entry::Gave(Gave { is_own, ..gave })));
         }
         self.plan.changes.push(Change { image, holder: Some(holder), input: Some(index), is_related: false, steps });
     }

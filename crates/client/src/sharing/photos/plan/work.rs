@@ -127,6 +127,9 @@ impl GiftUpdate {
             // The route is recorded before its views exist, and its number once they are delivered.
             steps.push(Step::Log(Entry::Gave(Gave { image, number: Some(0), ..self.gave.clone() })));
         }
+        if matches!(self.views, Some(Views::Exactly(_))) {
+            steps.push(Step::Log(Entry::Resetting { image, holder }));
+        }
         steps.extend(self.views.map(|views| Step::SetViews((image, holder), views)));
         let finish = Step::Log(self.entry(image));
         if self.from.is_none() {

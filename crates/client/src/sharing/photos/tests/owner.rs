@@ -316,7 +316,9 @@ impl Owner {
         let rights = quotas.iter().map(|(user, views)| (*user, ViewBalance::with_views(*views))).collect();
         let terms =
             Some(UnwrappedAccessTerms { owner: UserId([0; 32]), rights: quotas, expires, leases_returnable: true });
-        let state = CopyState { expires, rights, terms, is_unknown: false };
+        // A future block becomes the expiry before the file exists, so nobody can open the copy without it.
+        let until = delivery.and_then(|delivery| delivery.until);
+        let state = CopyState { expires: expires.into_iter().chain(until).min(), rights, terms, is_unknown: false };
         let image = ImageId([u8::try_from(self.ledger.len()).unwrap(); 32]);
         let file = std::path::Path::new(&input.label).with_file_name(format!("locked_{}.png", image.0[0]));
         let entry = CatalogEntry {
@@ -326,6 +328,7 @@ impl Owner {
             ..CatalogEntry::unknown(image)
         };
         self.tick()?;
+        self.record.apply(Entry::Expires { image, at: state.expires });
         self.ledger.insert(image, state.clone());
         self.world.catalog.insert(entry.clone());
         view.catalog.insert(entry);
