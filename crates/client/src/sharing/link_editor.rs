@@ -334,7 +334,14 @@ impl ShareLinkEditor<'_> {
         // Concurrent calls of `add` may together have exceeded the limit, so check the images that are already added.
         self.check_room(0)?;
         let removed = self.removed_images();
-        let (ledger_images, catalog_records) = self.finish_manifest();
+        let mut added = std::mem::take(self.added.get_mut());
+        // Concurrent uploads finish in any order, so sort the images by name.
+        added.sort_by(|a, b| a.manifest_entry.name.cmp(&b.manifest_entry.name));
+        // `set_view_limit` may have changed the views since an image was added.
+        let is_counted = self.views.is_some();
+        let entries = added.iter().map(|image| ManifestImageEntry { is_counted, ..image.manifest_entry.clone() });
+        self.manifest.images.extend(entries);
+        self.manifest.disclose_thumbnails(&self.thumbnail_seed);
 
         if let Some(published) = &self.published
             && !self.differs_from(published)
@@ -351,37 +358,20 @@ impl ShareLinkEditor<'_> {
         }
         // The added images open as soon as they are published, so record them first. They can then be revoked even if
         // this call is interrupted.
-        for catalog_record in &catalog_records {
+        for AddedImage { catalog_record, .. } in &added {
             identity.save_catalog_entry(catalog_record)?;
         }
         for image in &removed {
             identity.retire_catalog_entry(*image)?;
         }
+        let ledger_images = added.iter().map(|image| image.ledger_image.clone()).collect();
         let result = self.publish(ledger_images, removed).await;
         if result.as_ref().is_err_and(is_rejection) {
-            for catalog_record in &catalog_records {
+            for AddedImage { catalog_record, .. } in &added {
                 identity.retire_catalog_entry(catalog_record.image)?;
             }
         }
         Ok(self.commit_result(result?))
-    }
-
-    /// Brings the manifest into the form to publish. Returns what the ledger and the catalog need of the added images.
-    fn finish_manifest(&mut self) -> (Vec<ShareLinkImage>, Vec<CatalogEntry>) {
-        let mut added = std::mem::take(self.added.get_mut());
-        // Concurrent uploads finish in any order, so sort the images by name.
-        added.sort_by(|a, b| a.manifest_entry.name.cmp(&b.manifest_entry.name));
-
-        let mut ledger_images = Vec::new();
-        let mut catalog_records = Vec::new();
-        for AddedImage { manifest_entry, ledger_image, catalog_record } in added {
-            // `set_view_limit` may have changed the views since the image was added.
-            self.manifest.images.push(ManifestImageEntry { is_counted: self.views.is_some(), ..manifest_entry });
-            ledger_images.push(ledger_image);
-            catalog_records.push(catalog_record);
-        }
-        self.manifest.disclose_thumbnails(&self.thumbnail_seed);
-        (ledger_images, catalog_records)
     }
 
     /// Whether the edit has anything to publish.

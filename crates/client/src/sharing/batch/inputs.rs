@@ -107,8 +107,9 @@ impl BatchInputs {
             return None;
         }
         let id = self.id(image)?;
+        let is_planned = self.images.iter().any(|other| other.id == Some(id));
         let mut earlier_images = self.images.iter().take_while(|other| *other != image);
-        let is_duplicate = self.ids().contains(&id) || earlier_images.any(|other| self.id(other) == Some(id));
+        let is_duplicate = is_planned || earlier_images.any(|other| self.id(other) == Some(id));
         is_duplicate.then(|| SkippedFile { path: image.path.clone(), reason: SkipReason::Duplicate, image: Some(id) })
     }
 
@@ -188,11 +189,6 @@ impl BatchInputs {
     pub fn files(&self) -> impl Iterator<Item = &Path> {
         let files = self.images.iter().flat_map(|image| self.files_of(image));
         files.chain(&self.failed_paths).chain(&self.arguments).map(PathBuf::as_path)
-    }
-
-    /// Returns the IDs of the sealed images.
-    fn ids(&self) -> BTreeSet<ImageId> {
-        self.images.iter().filter_map(|image| image.id).collect()
     }
 
     /// Returns a text that identifies the inputs. A repeated command gets the same text, and uses it to find the

@@ -290,10 +290,7 @@ fn hashes_allow_pair(
 fn without_number(path: &Path) -> Option<PathBuf> {
     let stem = path.file_name()?.to_str()?.strip_suffix(".png")?;
     let (name, number) = stem.rsplit_once('-')?;
-    if number.parse::<u32>().is_err() {
-        return None;
-    }
-    Some(path.with_file_name(format!("{name}.png")))
+    number.parse::<u32>().is_ok().then(|| path.with_file_name(format!("{name}.png")))
 }
 
 /// How a path leads to an image, best first. The best path names the image.
