@@ -160,13 +160,10 @@ impl TemporaryDirectory {
                 return Err(creation_error(error));
             }
         };
-        let lock = match lock_file.lock() {
-            Ok(()) => Some(lock_file),
-            // Continue without a lock where locks are unsupported. Another process must get the lock before it deletes
-            // the directory as abandoned, and it cannot get the lock either.
-            Err(_) => None,
-        };
-        Ok(TemporaryDirectory { path, lock })
+        // Continue without a lock where locks are unsupported. Another process must get the lock before it deletes
+        // the directory as abandoned, and it cannot get the lock either.
+        let is_locked = lock_file.lock().is_ok();
+        Ok(TemporaryDirectory { path, lock: is_locked.then_some(lock_file) })
     }
 }
 

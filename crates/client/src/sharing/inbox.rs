@@ -133,14 +133,9 @@ impl UserSession {
     /// Adds the image name to an item. Only the recipient can decrypt the name in an offer, so the sender looks it up
     /// in the catalog, the local list of the images that they have sealed.
     fn decrypt_item(&self, item: InboxItem) -> DecryptedInboxItem {
-        let image_name = self.decrypt_name(&item).or_else(|| self.name_in_catalog(item.image));
+        let name_in_catalog = || Some(self.identity.catalog_entry(item.image).ok()??.name);
+        let image_name = self.decrypt_name(&item).or_else(name_in_catalog);
         DecryptedInboxItem { letter: item, picture: image_name }
-    }
-
-    /// Returns the name of an image that the user sealed on this machine.
-    fn name_in_catalog(&self, image: ImageId) -> Option<String> {
-        let Ok(Some(entry)) = self.identity.catalog_entry(image) else { return None };
-        Some(entry.name)
     }
 
     fn decrypt_name(&self, item: &InboxItem) -> Option<String> {

@@ -182,23 +182,10 @@ impl<'a> ReturnBatch<'a> {
 pub struct LeaseBatch<'a> {
     session: &'a UserSession,
     inputs: &'a BatchInputs,
-    terms: LeaseTerms,
-    /// A file that lists the finished leases, so that a repeat of the command does not pay for them again.
-    progress: BatchRecord<RecordedLease>,
-}
-
-/// What a batch requests for each image.
-#[derive(Clone, Copy)]
-struct LeaseTerms {
     views: u64,
     duration: Duration,
-}
-
-impl LeaseTerms {
-    fn fingerprint(self) -> String {
-        let LeaseTerms { views, duration } = self;
-        format!("lease {views} {duration:?}")
-    }
+    /// A file that lists the finished leases, so that a repeat of the command does not pay for them again.
+    progress: BatchRecord<RecordedLease>,
 }
 
 /// What a batch remembers about a finished lease. The response is stored without the image's key.
@@ -217,10 +204,10 @@ impl<'a> LeaseBatch<'a> {
         views: u64,
         duration: Duration,
     ) -> Result<LeaseBatch<'a>, SharingError> {
-        let terms = LeaseTerms { views, duration };
+        let command = format!("lease {views} {duration:?}");
         let no_output_files = None;
-        let progress = BatchRecord::open(&session.identity.directory, &terms.fingerprint(), inputs, no_output_files)?;
-        Ok(LeaseBatch { session, inputs, terms, progress })
+        let progress = BatchRecord::open(&session.identity.directory, &command, inputs, no_output_files)?;
+        Ok(LeaseBatch { session, inputs, views, duration, progress })
     }
 
     pub fn is_resumed(&self) -> bool {
@@ -269,7 +256,7 @@ impl<'a> LeaseBatch<'a> {
         &self,
         file: &SealedImageFile,
     ) -> Result<(ViewLeaseReceipt, RequestJournalEntry), SharingError> {
-        let LeaseTerms { views, duration } = self.terms;
+        let LeaseBatch { views, duration, .. } = *self;
         let (receipt, journal_entry) = self.session.request_and_store_lease(file, views, duration).await?;
         let resumed_expired_lease = journal_entry.is_repeated && receipt.until.0 <= unix_millis();
         if resumed_expired_lease {

@@ -55,7 +55,7 @@ pub enum Entry {
 impl Entry {
     /// Whether the entry must survive a power loss. The others can be inferred from the ledger again.
     pub fn needs_sync(&self) -> bool {
-        matches!(self, Entry::Seen { .. } | Entry::Move(_) | Entry::Block(_) | Entry::Lift(_))
+        matches!(self, Entry::Seen { .. } | Entry::Move(_) | Entry::Resetting { .. } | Entry::Block(_) | Entry::Lift(_))
     }
 }
 

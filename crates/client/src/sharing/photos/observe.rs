@@ -58,7 +58,9 @@ impl Photos<'_> {
             for owned in self.list_ledger().await?.into_iter().filter(|owned| wanted.contains(&owned.image)) {
                 listed.insert(owned.image, Some(listed_state(owned)));
             }
-            let retired = self.session.with_retired_key(listed.keys().filter_map(|image| self.header(*image))).await?;
+            let files = listed.keys().filter_map(|image| self.header(*image));
+            // A removal must not fail for this.
+            let retired = self.session.with_retired_key(files).await.unwrap_or_default();
             listed.extend(retired.into_iter().map(|image| (image, None)));
             let has_holders = self.read(|_, world| !world.holders.is_empty());
             wanted.retain(|image| match listed.get(image) {

@@ -112,7 +112,7 @@ impl History {
             Action::Share { photo, user, restores, .. } => (photo, user, restores),
             Action::Grant { photo, user } => (photo, user, true),
             Action::Album { photo, user, .. } | Action::Approve { photo, user, .. } => (photo, user, false),
-            Action::Revoke { .. } | Action::Expire { .. } | Action::Remove { .. } => return,
+            Action::Revoke { .. } | Action::Expire { .. } | Action::Remove { .. } | Action::Quota(_) => return,
         };
         let current = self.owner.disk[&photo].clone();
         let expected = self.expected(photo, user);
@@ -217,7 +217,7 @@ impl History {
                 }
                 self.assert_repeat_changes_nothing(action);
             }
-            Action::Grant { .. } | Action::Approve { .. } => {}
+            Action::Grant { .. } | Action::Approve { .. } | Action::Quota(_) => {}
         }
     }
 
@@ -348,5 +348,18 @@ fn every_history_keeps_the_three_promises() {
             history.step();
             history.assert_promises();
         }
+    }
+}
+
+#[test]
+fn quota_outlasts_an_interrupted_change_of_the_number() {
+    let share = |number| Action::Share { photo: 0, user: USERS[0], number, lifetime: None, restores: false };
+    for fuel in 0..6 {
+        let mut owner = History::new(0).owner;
+        owner.run(share(1), [0; 16], fuel).unwrap_err();
+        owner.run(Action::Quota(USERS[0]), [1; 16], usize::MAX).unwrap();
+        let before = owner.balances();
+        owner.run(share(2), [2; 16], usize::MAX).unwrap();
+        assert_eq!(owner.balances(), before, "crash after {fuel}");
     }
 }

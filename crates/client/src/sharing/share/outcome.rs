@@ -136,8 +136,6 @@ pub enum ShareWarning {
     LinkImage(LinkImageWarning),
     /// The nodes have no public address for links.
     LinkNotPublic,
-    /// Never reported.
-    LinkListOutdated { link: u64 },
     /// A recipient keeps the images that were also shared with them outside the album.
     DirectShareKept { user: String, images: usize },
     /// Work left over from an earlier album edit failed again.
@@ -184,7 +182,6 @@ impl fmt::Display for ShareWarning {
                 "this link works only on the machine running the node; hint: run `cloud-node up --link-address \
                  URL` there, or set links.address (see docs/links.md)",
             ),
-            ShareWarning::LinkListOutdated { link } => write!(formatter, "link {link} keeps its previous image list"),
             ShareWarning::DirectShareKept { user, images } => write!(
                 formatter,
                 "{user} can still view {} that you also shared directly; hint: run `client revoke IMAGE {user}` to \

@@ -9,6 +9,7 @@ use image_cloud_base::protocol::rights::ImageRightsAction;
 use super::{Change, Planner, Unmatched, Verdict, WithheldImage, WithheldReason};
 use crate::sharing::batch::stem;
 use crate::sharing::photos::entry::{Entry, Gave, Route, Scope};
+use crate::sharing::photos::record::Gift;
 use crate::sharing::photos::step::Step;
 use crate::sharing::photos::world::Input;
 
@@ -203,9 +204,17 @@ impl Planner<'_> {
 
         let mut steps = Vec::from_iter(until.map(|until| Step::ExpireBy(image, until)));
         steps.push(Step::Act { image, action, is_optional: false });
+        // A quota supersedes an interrupted change of the number, which counts as delivered from now on.
+        if let (ViewsChange::Set(_), Some(gift @ Gift { is_resetting: true, .. })) = (change, &gift) {
+            for (route, number) in &gift.numbers {
+                let gave = Gave::new((image, holder), contents.clone(), route.clone(), Some(*number));
+                steps.push(Step::Log(Entry::Gave(Gave { is_own: gift.is_own, ..gave })));
+            }
+        }
         if !is_link && gift.as_ref().is_none_or(|gift| gift.is_closed || gift.numbers.is_empty()) {
             // A new gift is recorded first. After a crash, its views would otherwise be adopted as a further share.
-            let position = if gift.is_none() { 0 } else { steps.len() };
+            let is_new = gift.is_none() && !self.record.old_copies.contains(&(image, holder));
+            let position = if is_new { 0 } else { steps.len() };
             let is_own = gift.map_or_else(|| self.record.balance(&contents, holder).is_some(), |gift| gift.is_own);
             let gave = Gave::new((image, holder), contents, Route::Grant, Some(0));
             steps.insert(position, Step::Log(Entry::Gave(Gave { is_own, ..gave })));

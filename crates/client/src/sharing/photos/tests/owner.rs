@@ -50,6 +50,8 @@ pub enum Action {
         photo: usize,
         user: UserId,
     },
+    /// Sets the user's views of the first photo to one.
+    Quota(UserId),
     /// Approves a request for one view of some copy of the photo.
     Approve {
         photo: usize,
@@ -252,6 +254,12 @@ impl Owner {
             Action::Grant { photo, user } => {
                 let inputs = self.input(photo)?;
                 self.execute(&give(user, true), &inputs, &[user], request)
+            }
+            Action::Quota(user) => {
+                let inputs = self.input(0)?;
+                let command =
+                    Command::Give { scope: Scope::Name(name(user)), change: ViewsChange::Set(1), restores: true };
+                self.execute(&command, &inputs, &[user], request)
             }
             Action::Approve { photo, user, copy } => {
                 let [original] = self.input(photo)?;
