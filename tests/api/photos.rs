@@ -242,3 +242,32 @@ async fn edit_that_is_not_shared_widens_nothing_and_says_why() {
         assert!(output.contains("this version is not shared"), "{command}: {output}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restored_photo_stays_free_when_it_becomes_related_to_a_revoked_one() {
+    let fixture = start().await;
+    save(&fixture, "trip/c.jpg", &jpeg_taken_at("2026:06:07 10:00:00", b"100", 1));
+    save(&fixture, "home/c.jpg", &jpeg_taken_at("2026:06:07 11:00:00", b"100", 2));
+    alice(&fixture, "share @trip/c.jpg --to bob=1").await;
+    alice(&fixture, "revoke @trip/c.jpg bob").await;
+    alice(&fixture, "share @home/c.jpg --to bob=2 --restore").await;
+    // Without a capture time, the edit is related to every photo of its name.
+    save(&fixture, "trip/c.jpg", &test_png(3));
+    fixture.run_expecting(5, "share @trip/c.jpg --to bob=1 --user alice").await;
+    alice(&fixture, "share @home/c.jpg --to bob=3").await;
+    assert_eq!(open_views(&fixture).await, [3]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn album_link_with_only_withheld_photos_is_created_with_the_next_one_unless_it_is_removed() {
+    let fixture = start().await;
+    alice(&fixture, "album Trip @trip/a.png --link Gran=2").await;
+    for (removal, views) in [("revoke --all Gran", &[][..]), ("album Trip --remove Gran", &[]), ("album Trip", &[4])] {
+        alice(&fixture, "revoke --all Gran").await;
+        fixture.run_expecting(5, "album Trip --link Gran=4 --user alice").await;
+        alice(&fixture, removal).await;
+        alice(&fixture, "album Trip @trip/b.png --restore").await;
+        assert_eq!(open_views(&fixture).await, views, "{removal}");
+        alice(&fixture, "album Trip --remove @trip/b.png").await;
+    }
+}

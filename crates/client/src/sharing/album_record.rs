@@ -85,6 +85,9 @@ pub struct AlbumState {
     pub former_link_names: BTreeSet<String>,
     /// The links that expired or were withdrawn, by folded name. A new link with that name keeps the number.
     pub ended_links: BTreeMap<String, LinkState>,
+    /// The links that wait for their first image, by folded name, because all images were withheld and no link can
+    /// start empty. Their `name` is not folded.
+    pub waiting_links: BTreeMap<String, LinkState>,
     /// The paths that earlier releases recorded. The owner's log adopts them.
     pub names: NamesByImage,
 }

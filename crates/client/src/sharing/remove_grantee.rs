@@ -1,10 +1,14 @@
 //! Ends what `revoke --all` ends besides views.
 
+use std::collections::BTreeSet;
+
 use image_cloud_base::protocol::inbox::InboxRequest;
 
 use super::ShareError;
 use super::albums::AlbumEdit;
+use super::names::fold_name;
 use super::photos::PermissionChanges;
+use super::photos::world::Holder;
 
 /// What `revoke --all` has ended, besides views.
 #[derive(Default)]
@@ -33,9 +37,13 @@ impl PermissionChanges<'_> {
             }
         }
         for record in albums {
-            let users =
-                holders.values().filter(|holder| !holder.is_link && record.album.readers.contains_key(&holder.name));
-            let remove: Vec<String> = users.map(|holder| holder.name.clone()).collect();
+            let is_recipient = |holder: &&Holder| {
+                let is_user = !holder.is_link && record.album.readers.contains_key(&holder.name);
+                is_user || record.state.waiting_links.contains_key(&fold_name(&holder.name))
+            };
+            let names: BTreeSet<String> =
+                holders.values().filter(is_recipient).map(|holder| fold_name(&holder.name)).collect();
+            let remove = Vec::from_iter(names);
             let has_link = links.iter().any(|link| record.state.links.contains_key(&link.id));
             if has_link || !remove.is_empty() {
                 let edit = AlbumEdit { remove, limits: photos.limits.clone(), ..AlbumEdit::default() };

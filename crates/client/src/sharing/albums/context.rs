@@ -48,7 +48,7 @@ impl<'a> AlbumContext<'a> {
         photos.update(|world| {
             let ids = record.state.links.keys().chain(&record.state.former_links);
             let active: Vec<String> = ids.filter_map(|id| world.link_name(*id)).collect();
-            let names = active.iter().chain(record.state.ended_links.keys());
+            let names = active.iter().chain(record.state.ended_links.keys()).chain(record.state.waiting_links.keys());
             names.for_each(|name| world.add_links_named(name));
             if let Some(stored) = world.albums.iter_mut().find(|stored| stored.album.name == record.album.name) {
                 stored.clone_from(&record);

@@ -53,7 +53,8 @@ impl AlbumContext<'_> {
         }
         for selector in &edit.remove {
             let name = fold_name(selector);
-            let users: Vec<&String> = record.album.readers.keys().filter(|user| fold_name(user) == name).collect();
+            let recipients = record.album.readers.keys().chain(record.state.waiting_links.keys());
+            let users: Vec<&String> = recipients.filter(|user| fold_name(user) == name).collect();
             let links: Vec<_> = photos.read(|_, world| {
                 let active = record.state.links.keys().filter_map(|id| Some((*id, world.links.get(id)?)));
                 let named = active.filter(|(_, link)| fold_name(&link.name) == name || link.number.to_string() == name);

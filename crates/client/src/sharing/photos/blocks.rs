@@ -80,7 +80,7 @@ impl Blocks {
         Some(photo)
     }
 
-    fn is_lifted(&self, record: &Record, index: usize, contents: &Contents) -> bool {
+    pub fn is_lifted(&self, record: &Record, index: usize, contents: &Contents) -> bool {
         let block = &record.blocks[index];
         let lifts = record.lifts.get(contents).into_iter().flatten();
         let mut later = lifts.filter(|(earlier_blocks, lift)| index < *earlier_blocks && lift.scope == block.scope);

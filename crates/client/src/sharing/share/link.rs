@@ -85,18 +85,15 @@ impl Execution<'_> {
         // The views change first, because they do not depend on the link's list, which may be lost.
         self.run_each(&Vec::from_iter(update.steps.iter().map(|step| vec![step.clone()]))).await?;
         let (mut editor, until) = match update.id.and_then(|id| self.photos.link(id)) {
-            Some(link) => {
-                let mut editor = self.photos.session.open_share_link(&link, views, update.replaces_list).await?;
-                let until = update.new_expiry.unwrap_or(link.until);
-                editor.set_expiry(until)?;
-                editor.retain(|copy| update.kept.contains(&copy));
-                if update.changes_views {
-                    editor.set_view_limit(views);
-                }
-                (editor, until)
-            }
+            Some(link) => (self.photos.session.open_share_link(&link, views, update.replaces_list).await?, link.until),
             None => (self.sharer.new_link(&update.recipient, now).await?, request.link_expiry(now)),
         };
+        let until = update.new_expiry.unwrap_or(until);
+        editor.set_expiry(until)?;
+        editor.retain(|copy| update.kept.contains(&copy));
+        if update.changes_views {
+            editor.set_view_limit(views);
+        }
         editor.set_title(request.title.as_deref());
         editor.set_preview(request.preview);
         // If the new images do not fit into the link, add none of them, but still make the other changes.

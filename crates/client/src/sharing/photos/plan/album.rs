@@ -28,6 +28,7 @@ pub struct AlbumChanges {
     /// The IDs of the recipients, by name. Those who are banned or unknown are missing.
     pub users: BTreeMap<String, UserId>,
     pub remove_images: BTreeSet<ImageId>,
+    /// Users, and the folded names of waiting links.
     pub remove_recipients: BTreeSet<String>,
     pub remove_links: BTreeSet<UserId>,
     /// Whether to give nothing yet. Removals come first, because they need no file.
@@ -63,6 +64,7 @@ impl Planner<'_> {
         album.state.removed_recipients.retain(|name| !changes.set_recipients.contains_key(name));
         album.state.removed_recipients.extend(changes.remove_recipients.iter().cloned());
         album.state.removed_images.extend(&changes.remove_images);
+        album.state.waiting_links.retain(|name, _| !changes.starts_over && !changes.remove_recipients.contains(name));
         if changes.starts_over {
             self.forget_removals(&album, &scope);
         } else {
@@ -126,6 +128,7 @@ impl Planner<'_> {
         let mut names: Vec<String> = changes.set_recipients.keys().cloned().chain(named_links).collect();
         if names.is_empty() {
             names.extend(album.album.readers.keys().cloned());
+            names.extend(album.state.waiting_links.keys().cloned());
             names.extend(album.state.links.keys().map(|id| self.world.holder_name(*id)));
         }
         for name in names {

@@ -40,6 +40,7 @@ impl Planner<'_> {
         for (id, mut state) in album.state.links.clone() {
             let link = world.links.get(&id);
             state.name = link.map_or(state.name, |link| fold_name(&link.name));
+            album.state.waiting_links.remove(&state.name);
             // A restore can undo a withdrawal, or an earlier expiry.
             let should_have_expired = |until| link.is_some_and(|link| until < link.until) && until <= world.now;
             let has_ended = link.is_none_or(|link| link.is_withdrawn) || state.until.is_some_and(should_have_expired);
@@ -68,31 +69,47 @@ impl Planner<'_> {
         }
         for link in &changes.set_links {
             if let Some(request) = requests.remove(&fold_name(&link.name)) {
-                self.plan_new_link(album, request, members);
+                let ended = album.state.ended_links.get(&fold_name(&request.name));
+                let views = limit(request.views.or(ended.and_then(|ended| ended.views)));
+                let link =
+                    LinkState { name: request.name.clone(), views, until: changes.link_expiry, ..LinkState::default() };
+                album.state.waiting_links.insert(fold_name(&request.name), link);
+            }
+        }
+        album.state.waiting_links.retain(|_, link| link.until.is_none_or(|until| until >= world.now));
+        for (name, link) in album.state.waiting_links.clone() {
+            let is_named = changes.set_links.iter().any(|request| fold_name(&request.name) == name);
+            let may_get_images = !self.inputs.is_empty() || !changes.restored.is_empty();
+            let is_planned = (is_named || may_get_images) && self.plan_new_link(album, &link, is_named, members);
+            // A link that was waiting already stays so until it is recorded, in case this edit is interrupted.
+            if is_planned && is_named {
+                album.state.waiting_links.remove(&name);
             }
         }
     }
 
-    fn plan_new_link(&mut self, album: &AlbumRecord, request: &LinkRecipient, members: &[Member]) {
-        let ended = album.state.ended_links.get(&fold_name(&request.name));
-        let views = limit(request.views.or(ended.and_then(|ended| ended.views)));
-        let recipient = LinkRecipient { views, ..request.clone() };
-        let scopes = self.scopes_in_album(album, &request.name);
+    /// Returns whether the link is created.
+    fn plan_new_link(&mut self, album: &AlbumRecord, link: &LinkState, is_named: bool, members: &[Member]) -> bool {
+        let recipient = LinkRecipient { name: link.name.clone(), views: link.views };
+        let scopes = self.scopes_in_album(album, &link.name);
         let mut added = Vec::new();
         for member in members {
-            let is_held = !self.record.blocks.is_empty() && self.is_held_by_name(&request.name, &member.contents);
+            let is_held = !self.record.blocks.is_empty() && self.is_held_by_name(&link.name, &member.contents);
             match self.verdict(&scopes, &member.contents, is_held) {
                 Verdict::Give { until } => {
                     added.push(LinkCopy { input: member.input, image: Some(member.image), views: None, until });
                 }
-                Verdict::Withhold(bar) => {
+                Verdict::Withhold(bar) if is_named || member.input.is_some() => {
                     self.plan.withheld.push(self.withheld(&self.member_label(member), &bar).for_link(&recipient));
                 }
+                Verdict::Withhold(_) => {}
             }
         }
-        if !added.is_empty() || members.is_empty() {
-            self.plan.links.push(LinkUpdate::for_new_link(recipient, added));
+        let is_created = !added.is_empty() || (is_named && members.is_empty());
+        if is_created {
+            self.plan.links.push(LinkUpdate { new_expiry: link.until, ..LinkUpdate::for_new_link(recipient, added) });
         }
+        is_created
     }
 
     fn plan_kept_link(

@@ -134,7 +134,7 @@ impl Planner<'_> {
         }
     }
 
-    /// Lifts the blocks with one of `scopes` that keep any of `contents` from `to`, and returns the freed contents.
+    /// Frees `contents` for `to` from the blocks with one of `scopes`, and returns those contents that were barred.
     fn lift<'c>(
         &mut self,
         scopes: &[Scope],
@@ -142,16 +142,31 @@ impl Planner<'_> {
         contents: impl IntoIterator<Item = &'c Contents>,
     ) -> BTreeSet<Contents> {
         let at = self.world.now;
-        let mut lifted = BTreeSet::new();
-        for contents in contents {
-            let mut bars = self.bars(scopes, contents);
-            bars.retain(|bar| *to == Scope::Everyone || bar.has_started(at));
-            lifted.extend(bars.into_iter().map(|bar| (contents.clone(), bar.scope)));
+        let is_liftable = |from: Option<UnixMillis>| *to == Scope::Everyone || from.is_none_or(|from| from <= at);
+        let mut latest_blocks = BTreeMap::new();
+        for (index, block) in self.record.blocks.iter().enumerate() {
+            if scopes.contains(&block.scope) && is_liftable(block.from) {
+                latest_blocks.insert(block.scope.clone(), index);
+            }
         }
-        for (contents, scope) in lifted.iter().cloned() {
+        let mut lifts = BTreeSet::new();
+        let mut freed = BTreeSet::new();
+        for contents in contents {
+            for bar in self.bars(scopes, contents).into_iter().filter(|bar| is_liftable(bar.from)) {
+                lifts.insert((contents.clone(), bar.scope));
+                freed.insert(contents.clone());
+            }
+            // Any other block may come to bar these contents, once an edit relates its photo to them.
+            for (scope, block) in &latest_blocks {
+                if !self.blocks[scopes].is_lifted(&self.record, *block, contents) {
+                    lifts.insert((contents.clone(), scope.clone()));
+                }
+            }
+        }
+        for (contents, scope) in lifts {
             self.log(Entry::Lift(Lift { contents, scope, to: to.clone(), at }));
         }
-        lifted.into_iter().map(|(contents, _)| contents).collect()
+        freed
     }
 
     /// Lifts the blocks that keep the inputs from a recipient, and reports that.
