@@ -264,7 +264,10 @@ async fn album_link_with_only_withheld_photos_is_created_with_the_next_one_unles
     alice(&fixture, "album Trip @trip/a.png --link Gran=2").await;
     for (removal, views) in [("revoke --all Gran", &[][..]), ("album Trip --remove Gran", &[]), ("album Trip", &[4])] {
         alice(&fixture, "revoke --all Gran").await;
-        fixture.run_expecting(5, "album Trip --link Gran=4 --user alice").await;
+        let output = fixture.run_expecting(5, "album Trip --link Gran=4 --expires 2d --user alice").await;
+        assert!(output.contains("--link Gran=4 --restore --expires 2d"), "{output}");
+        fixture.run_expecting(5, "album Trip --link Gran --user alice").await;
+        assert!(alice(&fixture, "album Trip").await.contains("from Gran"));
         alice(&fixture, removal).await;
         alice(&fixture, "album Trip @trip/b.png --restore").await;
         assert_eq!(open_views(&fixture).await, views, "{removal}");

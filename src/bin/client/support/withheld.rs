@@ -73,6 +73,9 @@ pub fn quote(word: &str) -> String {
 
 /// Returns the image as an argument of a command.
 pub fn input_argument(image: &WithheldImage) -> String {
+    if image.input == "-" {
+        return image.input.clone();
+    }
     as_argument(Path::new(&image.input)).unwrap_or_else(|| "FILE".to_owned())
 }
 

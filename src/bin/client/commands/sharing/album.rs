@@ -34,7 +34,7 @@ use crate::support::progress::{show_count, with_transfers};
 use crate::support::recipients::{RecipientQuotas, merge_recipients, parse_recipients};
 use crate::support::report::{Reporter, notify, warn};
 use crate::support::user_identity::UserIdentityArguments;
-use crate::support::withheld::{RestoreArgument, input_argument, quote, recipient_flag, report_withheld};
+use crate::support::withheld::{RestoreArgument, expires_flag, input_argument, quote, recipient_flag, report_withheld};
 
 /// The length of the ID prefix in an album's listing.
 const ID_PREFIX_DIGITS: usize = 8;
@@ -138,7 +138,9 @@ pub async fn run(
     let planner = Planner::new("shared", target).with_reporter(reporter);
     let batch = planner.plan_for_owner(paths.scan_originals(target), &session).await?;
     edit.add = sources_with_all_names(&batch.inputs);
-    let undo = |image: &WithheldImage| undo_command(&name, image);
+    let undo = |image: &WithheldImage| {
+        undo_command(&name, image) + &expires_flag(edit.links_expire_in.filter(|_| image.is_link))
+    };
     let printer = SharePrinter::new(reporter, &session, Some(&name), &batch.runner, &undo);
     show_count(&batch.runner.bar, 0, batch.inputs.images.len());
 

@@ -69,18 +69,21 @@ impl Planner<'_> {
         }
         for link in &changes.set_links {
             if let Some(request) = requests.remove(&fold_name(&link.name)) {
-                let ended = album.state.ended_links.get(&fold_name(&request.name));
-                let views = limit(request.views.or(ended.and_then(|ended| ended.views)));
-                let link =
-                    LinkState { name: request.name.clone(), views, until: changes.link_expiry, ..LinkState::default() };
-                album.state.waiting_links.insert(fold_name(&request.name), link);
+                let name = fold_name(&request.name);
+                let earlier = album.state.waiting_links.get(&name).or(album.state.ended_links.get(&name));
+                let views = limit(request.views.or(earlier.and_then(|link| link.views)));
+                let earlier_expiry = earlier.and_then(|link| link.until).filter(|until| *until > world.now);
+                let until = changes.link_expiry.or(earlier_expiry);
+                let link = LinkState { name: request.name.clone(), views, until, ..LinkState::default() };
+                album.state.waiting_links.insert(name, link);
             }
         }
         album.state.waiting_links.retain(|_, link| link.until.is_none_or(|until| until >= world.now));
         for (name, link) in album.state.waiting_links.clone() {
             let is_named = changes.set_links.iter().any(|request| fold_name(&request.name) == name);
             let may_get_images = !self.inputs.is_empty() || !changes.restored.is_empty();
-            let is_planned = (is_named || may_get_images) && self.plan_new_link(album, &link, is_named, members);
+            let reports_all = is_named || changes.lists_all_withheld;
+            let is_planned = (reports_all || may_get_images) && self.plan_new_link(album, &link, reports_all, members);
             // A link that was waiting already stays so until it is recorded, in case this edit is interrupted.
             if is_planned && is_named {
                 album.state.waiting_links.remove(&name);
@@ -88,8 +91,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Returns whether the link is created.
-    fn plan_new_link(&mut self, album: &AlbumRecord, link: &LinkState, is_named: bool, members: &[Member]) -> bool {
+    /// Returns whether the link is created. Without `reports_all`, only withheld inputs are reported.
+    fn plan_new_link(&mut self, album: &AlbumRecord, link: &LinkState, reports_all: bool, members: &[Member]) -> bool {
         let recipient = LinkRecipient { name: link.name.clone(), views: link.views };
         let scopes = self.scopes_in_album(album, &link.name);
         let mut added = Vec::new();
@@ -99,13 +102,13 @@ impl Planner<'_> {
                 Verdict::Give { until } => {
                     added.push(LinkCopy { input: member.input, image: Some(member.image), views: None, until });
                 }
-                Verdict::Withhold(bar) if is_named || member.input.is_some() => {
+                Verdict::Withhold(bar) if reports_all || member.input.is_some() => {
                     self.plan.withheld.push(self.withheld(&self.member_label(member), &bar).for_link(&recipient));
                 }
                 Verdict::Withhold(_) => {}
             }
         }
-        let is_created = !added.is_empty() || (is_named && members.is_empty());
+        let is_created = !added.is_empty() || (reports_all && members.is_empty());
         if is_created {
             self.plan.links.push(LinkUpdate { new_expiry: link.until, ..LinkUpdate::for_new_link(recipient, added) });
         }
