@@ -274,3 +274,13 @@ async fn album_link_with_only_withheld_photos_is_created_with_the_next_one_unles
         alice(&fixture, "album Trip --remove @trip/b.png").await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn duplicate_takes_no_views_from_a_share_that_the_log_lacks() {
+    let fixture = start().await;
+    alice(&fixture, "share @trip/a.png --to bob=3").await;
+    fs::remove_file(key_file(&fixture, "alice", "photos.log")).unwrap();
+    save(&fixture, "trip/best.png", &test_png(1));
+    alice(&fixture, "share @trip/best.png --to bob=2").await;
+    assert_eq!(open_views(&fixture).await, [2, 3]);
+}

@@ -168,6 +168,7 @@ impl<'a> AlbumContext<'a> {
         self.execution.read_inputs(&sources, &members).await?;
         self.observe().await?;
         photos.start_giving()?;
+        photos.read_earlier_files(&self.execution.inputs)?;
         if !edit.has_removals() {
             self.warn_about_differences();
         }

@@ -8,7 +8,7 @@ use image_cloud_base::id::{ImageId, UserId};
 
 use super::capture_time::{CaptureTime, capture_time};
 use super::entry::{Contents, Entry, Place};
-use super::record::Holding;
+use super::plan::Command;
 use super::world::Input;
 use super::{Photos, see};
 use crate::keystore::CatalogEntry;
@@ -93,20 +93,15 @@ impl Photos<'_> {
         default_path: &Path,
         members: &BTreeSet<ImageId>,
     ) -> Result<(), SharingError> {
-        let (candidates, earlier_files) = self.read(|record, world| {
-            let balance_of = |user: &UserId| Some((record.balance(&input.contents, *user)?, *user));
-            let balances: Vec<Holding> = world.holders.keys().filter_map(balance_of).collect();
+        let candidates: Vec<CatalogEntry> = self.read(|record, world| {
             let mut images =
                 BTreeSet::from_iter(world.catalog.copies_named(&input.contents, &input.name).iter().copied());
-            images.extend(balances.iter().map(|(image, _)| *image));
+            images.extend(world.holders.keys().filter_map(|user| record.balance(&input.contents, *user)));
             if !members.is_empty() {
                 images.extend(world.catalog.copies(&input.contents).filter(|image| members.contains(image)));
             }
             let entries = images.into_iter().filter_map(|image| world.catalog.get(image));
-            let candidates: Vec<CatalogEntry> =
-                entries.filter(|entry| entry.link.is_none() && entry.contents() == input.contents).cloned().collect();
-            let paths = balances.iter().filter_map(|holding| record.gifts[holding].path.clone());
-            (candidates, Vec::from_iter(paths.filter(|path| !world.originals.contains_key(path))))
+            entries.filter(|entry| entry.link.is_none() && entry.contents() == input.contents).cloned().collect()
         });
         for entry in candidates {
             // A file that the user named, as with `encrypt -o`, is not taken over.
@@ -124,7 +119,23 @@ impl Photos<'_> {
                 self.found_file(entry, path)?;
             }
         }
-        for path in earlier_files {
+        Ok(())
+    }
+
+    /// Reads the files from which the holders' balances of the inputs were given, which tells a duplicate from a renamed
+    /// file. The copies must have been observed, because the log lacks the balances that earlier releases gave.
+    pub(in crate::sharing) fn read_earlier_files(&self, inputs: &[Input]) -> Result<(), SharingError> {
+        self.log(self.plan(&Command::Adopt, &[]).entries)?;
+        let mut paths = BTreeSet::new();
+        self.read(|record, world| {
+            for input in inputs {
+                let path_for =
+                    |user: &UserId| record.gifts[&(record.balance(&input.contents, *user)?, *user)].path.clone();
+                paths.extend(world.holders.keys().filter_map(path_for));
+            }
+            paths.retain(|path| !world.originals.contains_key(path));
+        });
+        for path in paths {
             if Path::new(&path).is_file()
                 && let Ok(original) = read_any_image(Path::new(&path), &self.limits)
             {

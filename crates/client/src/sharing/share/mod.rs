@@ -78,6 +78,7 @@ impl UserSession {
             }
             photos.observe(execution.inputs.iter().map(|input| &input.contents), Detail::Balances).await?;
             photos.start_giving()?;
+            photos.read_earlier_files(&execution.inputs)?;
             let expiry = request.expiry(photos.now());
             let command = Command::Share { users: &users, links: &request.links, expiry, restores: request.restore };
             let mut plan = photos.plan(&command, &execution.inputs);

@@ -39,6 +39,8 @@ use crate::sharing::LinkRecipient;
 
 /// What the owner asks for. The world's holders are the command's recipients.
 pub enum Command<'a> {
+    /// Only records what other programs did.
+    Adopt,
     Share {
         users: &'a [(UserId, u64)],
         links: &'a [LinkRecipient],
@@ -73,6 +75,7 @@ pub fn plan(command: &Command<'_>, inputs: &[Input], record: &Record, world: &Wo
     let mut planner = Planner { record: record.clone(), world, inputs, blocks: BTreeMap::new(), plan: Plan::default() };
     planner.plan.known_blocks = record.blocks.len();
     match *command {
+        Command::Adopt => planner.adopt(),
         Command::Share { users, links, expiry, restores } => planner.share(users, links, expiry, restores),
         Command::Encrypt { users, restores } => planner.encrypt(users, restores),
         Command::Album(changes) => planner.album(changes),
