@@ -13,6 +13,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use image_cloud_base::time::now;
+use image_cloud_client::node_runner::find_free_addresses;
 use image_cloud_client::web::{PageAssets, WebPageServer};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -47,19 +48,22 @@ impl WebDriverBrowser {
     pub async fn start() -> WebDriverBrowser {
         let directory = tempfile::tempdir().unwrap();
         let mut command = Command::new("chromedriver");
-        command.arg("--port=0").env("TMPDIR", directory.path()).stdout(Stdio::piped()).stderr(Stdio::null());
+        // With `--port=0`, the driver picks a port that is free for IPv6, and exits if an IPv4 connection has it.
+        let port = find_free_addresses().expect("no free ports").http.port();
+        command
+            .arg(format!("--port={port}"))
+            .env("TMPDIR", directory.path())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null());
         let mut process = command
             .kill_on_drop(true)
             .spawn()
             .expect("cannot start chromedriver; hint: install chromium and chromium-driver");
         let mut output = BufReader::new(process.stdout.take().unwrap());
-        let port: u16 = loop {
-            let mut line = String::new();
-            assert!(output.read_line(&mut line).await.unwrap() > 0, "chromedriver exited");
-            if let Some((_, port)) = line.split_once("started successfully on port ") {
-                break port.trim().trim_end_matches('.').parse().unwrap();
-            }
-        };
+        let mut log = String::new();
+        while !log.contains("started successfully") {
+            assert!(output.read_line(&mut log).await.unwrap() > 0, "chromedriver exited: {log}");
+        }
         let mut capabilities = DesiredCapabilities::chrome();
         // Block DNS for external hosts, so that no request leaves the machine even if a page attempts one.
         for argument in [
