@@ -92,6 +92,7 @@ pub mod seal;
 mod seal_header;
 pub mod synthetic_photo;
 pub mod test_images;
+mod tiff;
 pub mod unseal;
 
 pub use buffer_pool::BufferPool;
