@@ -53,6 +53,8 @@ impl JpegStream {
             if is_first_exif {
                 has_exif = true;
                 push_orientation_segment(&mut bytes, body);
+            } else if marker == APP0 && body.starts_with(b"JFIF\0") {
+                push_jfif_segment(&mut bytes, body);
             } else if is_needed_for_display(marker, body) {
                 bytes.extend_from_slice(encoded);
             }
@@ -115,11 +117,25 @@ pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
 /// Appends an EXIF segment with only the orientation of `exif`, unless the image is upright.
 fn push_orientation_segment(output: &mut Vec<u8>, exif: &[u8]) {
     let Some(orientation) = orientation_only(exif) else { return };
-    let length = (LENGTH_BYTES + EXIF_PREFIX.len() + orientation.len()) as u16;
-    output.extend_from_slice(&[0xff, APP1]);
+    push_segment(output, APP1, &[EXIF_PREFIX, &orientation].concat());
+}
+
+/// Appends a JFIF segment, which determines the color space, without its thumbnail.
+fn push_jfif_segment(output: &mut Vec<u8>, body: &[u8]) {
+    // The name, version and pixel density. The thumbnail's width, height and pixels follow.
+    const HEADER_BYTES: usize = 12;
+
+    match body.split_at_checked(HEADER_BYTES) {
+        Some((header, [_width, _height, ..])) => push_segment(output, APP0, &[header, &[0, 0]].concat()),
+        _ => push_segment(output, APP0, body),
+    }
+}
+
+fn push_segment(output: &mut Vec<u8>, marker: u8, body: &[u8]) {
+    let length = (LENGTH_BYTES + body.len()) as u16;
+    output.extend_from_slice(&[0xff, marker]);
     output.extend_from_slice(&length.to_be_bytes());
-    output.extend_from_slice(EXIF_PREFIX);
-    output.extend_from_slice(&orientation);
+    output.extend_from_slice(body);
 }
 
 fn is_metadata(marker: u8) -> bool {
@@ -135,7 +151,7 @@ fn may_follow_scan(marker: u8) -> bool {
 /// Whether to copy a segment. Metadata is needed only if it determines the color space or the default Huffman tables.
 fn is_needed_for_display(marker: u8, body: &[u8]) -> bool {
     match marker {
-        APP0 => body.starts_with(b"JFIF\0") || body.starts_with(b"AVI1"),
+        APP0 => body.starts_with(b"AVI1"),
         APP2 => body.starts_with(b"ICC_PROFILE\0"),
         APP14 => body.starts_with(b"Adobe"),
         _ => !is_metadata(marker),

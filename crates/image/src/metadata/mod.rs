@@ -3,12 +3,13 @@
 //! Each format keeps only what a viewer needs: pixels, animation, color profile and orientation. Everything else is
 //! dropped, including EXIF, XMP, IPTC, comments, EXIF thumbnails, trailing data and the video of a motion photo.
 
+pub(crate) mod bmp;
 mod gif;
 mod heif;
 pub(crate) mod jpeg;
 mod png;
 mod tiff;
-mod webp;
+pub(crate) mod webp;
 
 use std::ops::Range;
 
@@ -26,19 +27,8 @@ pub fn strip_metadata(file: &[u8]) -> Option<Vec<u8>> {
         ImageFileFormat::Heic | ImageFileFormat::Avif => heif::strip(file),
         ImageFileFormat::Gif => gif::strip(file),
         ImageFileFormat::Tiff => tiff::strip(file),
-        ImageFileFormat::Bmp => strip_bitmap(file),
+        ImageFileFormat::Bmp => bmp::strip(file),
         ImageFileFormat::Cr3 | ImageFileFormat::Raf | ImageFileFormat::JpegXl => None,
-    }
-}
-
-/// A bitmap has no metadata of its own, but may wrap a JPEG or PNG that does.
-fn strip_bitmap(file: &[u8]) -> Option<Vec<u8>> {
-    const COMPRESSION_FIELD: Range<usize> = 30..34;
-    const JPEG_COMPRESSION: &[u8] = &4_u32.to_le_bytes();
-    const PNG_COMPRESSION: &[u8] = &5_u32.to_le_bytes();
-    match file.get(COMPRESSION_FIELD) {
-        Some(JPEG_COMPRESSION | PNG_COMPRESSION) => None,
-        _ => Some(file.to_vec()),
     }
 }
 

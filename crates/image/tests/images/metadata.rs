@@ -206,12 +206,50 @@ fn corrupt_files_do_not_panic() {
     }
 }
 
+/// Builds a bitmap of 3 × 2 pixels, whose rows are padded to 12 bytes.
+fn bitmap(header_bytes: u32, compression: u32, height: i32, after_pixels: &[u8]) -> Vec<u8> {
+    let pixels = PIXELS.repeat(2);
+    let fields = if header_bytes == 12 {
+        [3_u16, 2, 1, 24].map(u16::to_le_bytes).concat()
+    } else {
+        let declared_bytes = if compression == 0 { 0 } else { 24 };
+        [3, height as u32, 24 << 16 | 1, compression, declared_bytes].map(u32::to_le_bytes).concat()
+    };
+    let mut header = [&header_bytes.to_le_bytes()[..], &fields].concat();
+    header.resize(header_bytes as usize, 0);
+    let length = 14 + header_bytes + (pixels.len() + after_pixels.len()) as u32;
+    [b"BM", &*[length, 0, 14 + header_bytes].map(u32::to_le_bytes).concat(), &header, &pixels, after_pixels].concat()
+}
+
 #[test]
-fn bitmap_is_clean_unless_it_wraps_a_jpeg_or_png() {
-    for (compression, is_clean) in [(0, true), (3, true), (4, false), (5, false)] {
-        let file = [&b"BM"[..], &[0; 12], &[40, 0, 0, 0], &[1; 12], &[compression, 0, 0, 0], PIXELS].concat();
-        assert_eq!(strip_metadata(&file), is_clean.then_some(file), "{compression}");
+fn bitmap_loses_what_follows_its_pixels() {
+    for (header_bytes, compression, height) in [(12, 0, 2), (40, 0, 2), (40, 0, -2), (40, 1, 2), (124, 3, 2)] {
+        let stripped = strip_metadata(&bitmap(header_bytes, compression, height, LOCATION));
+        assert_eq!(stripped, Some(bitmap(header_bytes, compression, height, b"")), "{header_bytes} {compression}");
     }
+    for wrapped_format in [4, 5] {
+        assert_eq!(strip_metadata(&bitmap(40, wrapped_format, 2, b"")), None);
+    }
+}
+
+#[test]
+fn bitmap_keeps_a_color_profile_after_its_pixels() {
+    let with_profile = |trailer: &[u8]| {
+        let mut file = bitmap(124, 0, 2, &[b"profile", trailer].concat());
+        file[70..74].copy_from_slice(b"DEBM");
+        file[126..134].copy_from_slice(&[124 + 24, 7].map(u32::to_le_bytes).concat());
+        file
+    };
+    assert_eq!(strip_metadata(&with_profile(LOCATION)), Some(with_profile(b"")));
+}
+
+#[test]
+fn jpeg_loses_its_jfif_thumbnail() {
+    let plain = encode(&sample_image(), ImageFormat::Jpeg);
+    let (jfif, rest) = (&plain[6..18], &plain[20..]);
+    let thumbnail = [jfif, &[4, 1], PIXELS].concat();
+    let file = insert_segment(&[&plain[..2], rest].concat(), 0xe0, &thumbnail);
+    assert_eq!(strip_metadata(&file), Some(plain));
 }
 
 #[test]
