@@ -68,6 +68,7 @@ pub struct NodeCore {
     schedule: tick_schedule::TickSchedule,
     /// The state that the last tick reported to the election.
     state_at_last_tick: NodeState,
+    load_at_last_tick: NodeLoad,
 }
 
 /// Settings for all state machines.
@@ -125,6 +126,7 @@ impl NodeCore {
             schedule: tick_schedule::TickSchedule::new(settings.liveness.tick),
             member: settings.election.me,
             state_at_last_tick: NodeState::Recovering,
+            load_at_last_tick: NodeLoad::default(),
             peers: KnownPeers::new(settings.election.me.node, settings.configured),
             election: Election::new(settings.election, seed),
             liveness: FailureDetector::new(settings.liveness),
@@ -240,6 +242,7 @@ impl NodeCore {
 
         let state = self.recovery.state_for_elections();
         self.state_at_last_tick = state;
+        self.load_at_last_tick = sample.load;
         self.dispatch(now, ElectionInput::Own { load: sample.load, state }, &mut effects);
         self.dispatch(now, ElectionInput::Disk { waits: sample.disk_waits }, &mut effects);
         self.dispatch(now, ElectionInput::Entries { unconfirmed: sample.unconfirmed }, &mut effects);
@@ -488,6 +491,11 @@ impl NodeCore {
                 if let Some(coordinator) = response.coordinator {
                     inputs.push_back(ElectionInput::Learned(coordinator).into());
                 }
+            }
+            // The coordinator may fail before the next tick. This node must then not rank below the other Active ones.
+            NodeCoreEffect::Recovery(NodeRecoveryEffect::Recovered { .. }) => {
+                let state = self.recovery.state_for_elections();
+                inputs.push_back(ElectionInput::Own { load: self.load_at_last_tick, state }.into());
             }
             NodeCoreEffect::Failure(FailureInjectorEffect::Fail { duration }) => {
                 let reason = format!("simulated failure for {:.1} s", duration.as_secs_f64());

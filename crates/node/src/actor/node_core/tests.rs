@@ -140,18 +140,34 @@ fn peer_gets_jobs_until_it_is_suspected() {
 }
 
 /// Invariant 50.
-#[test]
-fn election_round_gets_the_averaged_load() {
+/// Returns the load and state with which the node stands in an election round.
+fn standing(core: &mut NodeCore) -> Option<(NodeLoad, NodeState)> {
     let round = ElectionRoundId { caller: NodeId(2), number: 1 };
     let query = ElectionMessage::LoadQuery { round, vacancy: None, cause: ElectionCause::NoCoordinator };
-    let load = start().receive(NOW, member(2), query).into_iter().find_map(|effect| match effect {
+    core.receive(NOW, member(2), query).into_iter().find_map(|effect| match effect {
         NodeCoreEffect::Election(election::ElectionEffect::Send {
             message: ElectionMessage::LoadResponse { standing, .. },
             ..
-        }) => Some(standing.load),
+        }) => Some((standing.load, standing.state)),
         _ => None,
-    });
-    assert_eq!(load, Some(NodeLoad::from_hundredths(10)));
+    })
+}
+
+#[test]
+fn election_round_gets_the_averaged_load() {
+    assert_eq!(standing(&mut start()), Some((NodeLoad::from_hundredths(10), NodeState::Recovering)));
+}
+
+#[test]
+fn recovered_node_stands_as_active_before_its_next_tick() {
+    let mut core = start();
+    let coordinator = Some(ElectedCoordinator { term: Term(1), node: NodeId(2) });
+    core.step(NOW, NodeRecoveryInput::Coordinator(coordinator));
+    let response = StateSyncResponse { node: NodeId(2), active: true, coordinator, ..core.sync_state() };
+    core.step(NOW, NodeRecoveryInput::Synced(response));
+    core.step(NOW + Duration::from_secs(1), NodeRecoveryInput::Tick);
+    assert_eq!(core.recovery.state(), NodeState::Active);
+    assert_eq!(standing(&mut core), Some((NodeLoad::from_hundredths(10), NodeState::Active)));
 }
 
 #[test]
