@@ -85,6 +85,9 @@ fn assert_wrap_round_trips(wrap: &ImageKeyWrap, public: &PublicSealHeader, limit
 /// Fuzzes every function that parses a sealed image.
 pub fn image(data: &[u8]) {
     let limits = limits();
+    if let Ok(Some(cleaned)) = image_cloud_image::remove_location(data) {
+        assert_eq!(image_cloud_image::remove_location(&cleaned), Ok(None));
+    }
     let extracted = image_cloud_image::read_header(data, &limits);
     let inspected = image_cloud_image::inspect(data, &limits);
     assert_eq!(extracted.as_ref().map(|header| header.public), inspected.as_ref().map(|inspection| inspection.public));

@@ -27,7 +27,7 @@
 //! | over the limits | rejected based on the header, before any allocation |
 //!
 //! Share links and previews use [`resize`], which makes a screen-sized JPEG, and [`strip_metadata`] for files that keep
-//! their format.
+//! their format. Users get the file from [`remove_location`].
 //!
 //! # The sealed image
 //!
@@ -81,6 +81,7 @@ mod jpeg;
 mod label_layout;
 mod label_reader;
 mod limits;
+mod location;
 pub mod lsb;
 mod lsb_label;
 mod metadata;
@@ -106,6 +107,7 @@ pub use file_name::safe_file_name;
 pub use heif::HeifFile;
 pub use job_kind::ImageTask;
 pub use limits::ImageSizeLimits;
+pub use location::{LocationError, remove_location};
 pub use lsb_label::{LabelCapacity, capacity, estimate_label_memory, has_label_prefix, label, read_label};
 pub use metadata::strip_metadata;
 pub use probe_header::{ImageInfo, detect_corruption, probe};

@@ -35,9 +35,9 @@ pub(crate) struct ValueLocation {
 impl<'a> Tiff<'a> {
     pub fn new(file: &'a [u8]) -> Option<Tiff<'a>> {
         let word_bytes = match file.get(..4)? {
-            // The last four are Panasonic's and Olympus's raw files.
-            b"II*\0" | b"MM\0*" | b"IIU\0" | b"IIRO" | b"IIRS" | b"MMOR" => 4,
             b"II+\0" | b"MM\0+" => 8,
+            // The byte order is usually followed by the number 42, but raw files have their own.
+            [b'I', b'I', ..] | [b'M', b'M', ..] => 4,
             _ => return None,
         };
         Some(Tiff { file, is_big_endian: file[0] == b'M', word_bytes })
@@ -77,18 +77,22 @@ impl<'a> Tiff<'a> {
         bytes
     }
 
+    /// Returns `None` if the entry's type is unknown.
+    pub fn bytes_per_value(&self, entry: Entry) -> Option<usize> {
+        match self.uint_at(entry.offset + TAG_BYTES, TYPE_BYTES)? {
+            1 | 2 | 6 | 7 => Some(1),              // BYTE, ASCII, SBYTE, UNDEFINED
+            3 | 8 => Some(2),                      // SHORT, SSHORT
+            4 | 9 | 11 | 13 => Some(4),            // LONG, SLONG, FLOAT, IFD
+            5 | 10 | 12 | 16 | 17 | 18 => Some(8), // RATIONAL, SRATIONAL, DOUBLE, LONG8, SLONG8, IFD8
+            _ => None,
+        }
+    }
+
     /// Returns `None` if the type is unknown, or the values are outside the file.
     pub fn locate_values(&self, entry: Entry) -> Option<ValueLocation> {
-        let type_field = entry.offset + TAG_BYTES;
-        let count_field = type_field + TYPE_BYTES;
+        let count_field = entry.offset + TAG_BYTES + TYPE_BYTES;
         let value_field = count_field + self.word_bytes;
-        let bytes_per_value = match self.uint_at(type_field, TYPE_BYTES)? {
-            1 | 2 | 6 | 7 => 1,              // BYTE, ASCII, SBYTE, UNDEFINED
-            3 | 8 => 2,                      // SHORT, SSHORT
-            4 | 9 | 11 | 13 => 4,            // LONG, SLONG, FLOAT, IFD
-            5 | 10 | 12 | 16 | 17 | 18 => 8, // RATIONAL, SRATIONAL, DOUBLE, LONG8, SLONG8, IFD8
-            _ => return None,
-        };
+        let bytes_per_value = self.bytes_per_value(entry)?;
         let length = self.word_at(count_field)?.checked_mul(bytes_per_value)?;
         // Values that fit in a word are stored in the entry itself.
         let offset = if length <= self.word_bytes { value_field } else { self.word_at(value_field)? };

@@ -3,6 +3,9 @@
 //! A chunk consists of a four-character type, a 32-bit length, and data that is padded to an even length. The file is
 //! one `RIFF` chunk, whose body is the signature `WEBP` followed by more chunks.
 
+use std::iter;
+use std::ops::Range;
+
 use super::orientation_only;
 
 const SIGNATURE: &[u8] = b"WEBP";
@@ -55,6 +58,19 @@ pub(super) fn strip(file: &[u8]) -> Option<Vec<u8>> {
     let mut output = Vec::new();
     push_chunk(&mut output, b"RIFF", &body);
     Some(output)
+}
+
+/// Returns the type of each chunk, and the position of its data. Ignores the length of the `RIFF` chunk, which some editors
+/// leave stale.
+pub(crate) fn chunks(file: &[u8]) -> impl Iterator<Item = (&[u8; 4], Range<usize>)> {
+    const CHUNK_HEADER_BYTES: usize = 8;
+
+    let mut rest = file.get(CHUNK_HEADER_BYTES + SIGNATURE.len()..).unwrap_or_default();
+    iter::from_fn(move || {
+        let start = file.len() - rest.len() + CHUNK_HEADER_BYTES;
+        let (kind, data) = take_chunk(&mut rest)?;
+        Some((kind, start..start + data.len()))
+    })
 }
 
 /// Reduces an animation frame to its header, alpha and pixels.

@@ -4,6 +4,8 @@
 
 pub(crate) mod writer;
 
+use std::ops::Range;
+
 /// The first eight bytes of every PNG file.
 pub(crate) const SIGNATURE: [u8; 8] = *b"\x89PNG\r\n\x1a\n";
 
@@ -19,6 +21,12 @@ pub(crate) struct PngChunk<'a> {
 }
 
 impl PngChunk<'_> {
+    /// Returns the position of the whole chunk in the file.
+    pub fn range(&self) -> Range<usize> {
+        const LENGTH_AND_TYPE_BYTES: usize = 8;
+        self.data_start - LENGTH_AND_TYPE_BYTES..self.data_start + self.data.len() + self.crc.len()
+    }
+
     /// Returns whether the stored CRC matches the chunk.
     pub fn has_valid_crc(&self) -> bool {
         compute_crc(&self.kind, self.data) == self.crc
@@ -52,6 +60,11 @@ impl<'a> Iterator for PngChunkIter<'a> {
         self.offset = data_start + length + crc.len();
         Some(PngChunk { kind, data, data_start, crc })
     }
+}
+
+pub(crate) fn encode_chunk(kind: &[u8; 4], data: &[u8]) -> Vec<u8> {
+    let length = (data.len() as u32).to_be_bytes();
+    [&length, kind, data, &compute_crc(kind, data)].concat()
 }
 
 pub(crate) fn compute_crc(kind: &[u8; 4], data: &[u8]) -> [u8; 4] {

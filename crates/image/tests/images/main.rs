@@ -14,6 +14,7 @@ use rand::{RngExt, SeedableRng};
 
 mod bad_input;
 mod label_copies;
+mod location;
 mod lsb_labels;
 mod metadata;
 mod photos;

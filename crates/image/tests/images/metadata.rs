@@ -4,14 +4,14 @@ use super::*;
 
 /// Stands for a position, wherever a file can store one.
 pub const LOCATION: &[u8] = b"48.8584N 2.2945E";
-const PIXELS: &[u8] = b"coded pixels";
+pub const PIXELS: &[u8] = b"coded pixels";
 
 pub fn contains(file: &[u8], needle: &[u8]) -> bool {
     file.windows(needle.len()).any(|window| window == needle)
 }
 
 /// Builds a TIFF directory from tags, types, counts and values.
-fn directory(entries: &[(u16, u16, u32, u32)], next: u32) -> Vec<u8> {
+pub fn directory(entries: &[(u16, u16, u32, u32)], next: u32) -> Vec<u8> {
     let mut bytes = (entries.len() as u16).to_le_bytes().to_vec();
     for (tag, kind, count, value) in entries {
         bytes
@@ -30,7 +30,7 @@ pub fn insert_segment(jpeg: &[u8], marker: u8, body: &[u8]) -> Vec<u8> {
     [&jpeg[..2], &[0xff, marker], &(body.len() as u16 + 2).to_be_bytes(), body, &jpeg[2..]].concat()
 }
 
-fn sample_image() -> DynamicImage {
+pub fn sample_image() -> DynamicImage {
     decode(&rgb_png(12, 8, 1))
 }
 
@@ -68,7 +68,7 @@ fn animated_webp() -> Vec<u8> {
     [&chunk(b"RIFF", &chunks.concat()), LOCATION].concat()
 }
 
-fn gif(metadata: &[u8]) -> Vec<u8> {
+pub fn gif(metadata: &[u8]) -> Vec<u8> {
     let header = b"GIF89a\x01\0\x01\0\x80\0\0\0\0\0\xff\xff\xff\x21\xff\x0bNETSCAPE2.0\x03\x01\0\0\0";
     let frame = b"\x21\xf9\x04\0\x0a\0\0\0\x2c\0\0\0\0\x01\0\x01\0\0\x02\x02\x44\x01\0";
     [header, metadata, frame, metadata, frame, b"\x3b", metadata].concat()
@@ -88,7 +88,7 @@ fn tiff(extra_tag: u16, next_page: u32) -> Vec<u8> {
     [b"II*\0\x24\0\0\0", LOCATION, PIXELS, &directory(&entries, next_page), LOCATION].concat()
 }
 
-fn iso_box(kind: &[u8], parts: &[&[u8]]) -> Vec<u8> {
+pub fn iso_box(kind: &[u8], parts: &[&[u8]]) -> Vec<u8> {
     let body = parts.concat();
     [&(body.len() as u32 + 8).to_be_bytes(), kind, &body].concat()
 }
