@@ -17,6 +17,7 @@ mod join_codes;
 mod join_errors;
 mod launcher;
 mod line_feeds;
+mod locations;
 mod node_states;
 mod observability;
 mod openapi;

@@ -76,3 +76,21 @@ async fn edits_change_thumbnails_images_and_expiry() {
     fixture.run_ok(&format!("revoke {kept} Grandma --user alice")).await;
     assert!(String::from_utf8(visitor.fetch_blob(&kept_blob).await).unwrap().contains("denied"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sharp_thumbnail_is_disclosed_only_while_its_views_are_unlimited() {
+    let fixture = SharingFixture::start(&["alice"]).await;
+    std::fs::write(fixture.path("a.png"), test_png(1)).unwrap();
+    let url = fixture.run_client("album Trip @a.png --link Gran --user alice").await.1;
+    let visitor = ShareLinkClient::new(&fixture, url.trim());
+    let run = async |command: &str| {
+        fixture.run_ok(&format!("{command} --user alice")).await;
+        disclosed_thumbnails(&visitor).await.len()
+    };
+    assert_eq!(run("quota @a.png Gran --views 3").await, 0);
+    assert_eq!(run("quota @a.png Gran --views 1000000").await, 1);
+    fixture.run_ok("revoke @a.png Gran --user alice").await;
+    assert_eq!(run("grant @a.png Gran --views 1").await, 0);
+    std::fs::write(fixture.path("a.png"), test_png(2)).unwrap();
+    assert_eq!(run("album Trip @a.png --restore").await, 0, "an edit inherits the limit");
+}

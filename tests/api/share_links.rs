@@ -171,12 +171,12 @@ async fn expired_image_is_neither_offered_nor_linked_until_it_is_extended() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sharing_warns_about_location_metadata() {
+async fn link_warns_about_remaining_metadata() {
     let fixture = SharingFixture::start(&["alice"]).await;
-    fs::write(fixture.path("scan.tif"), b"II*\0 with GPS tags").unwrap();
+    fs::write(fixture.path("scan.tif"), b"II*\0 with unknown tags").unwrap();
     for command in ["share", "album Trip"] {
         let output = fixture.run_ok(&format!("{command} @scan.tif @photo.png --link Grandma --user alice")).await;
-        let warnings: Vec<&str> = output.lines().filter(|line| line.contains("location data")).collect();
+        let warnings: Vec<&str> = output.lines().filter(|line| line.contains("other metadata")).collect();
         assert!(matches!(warnings[..], [warning] if warning.contains("scan.tif")), "{output}");
     }
 }

@@ -29,6 +29,7 @@ async fn gallery_never_spends_unconfirmed_views_or_loses_views() {
     share_link_is_managed_from_gallery(&browser, &fixture).await;
     album_link_is_labeled_with_its_scope(&browser, &fixture).await;
     only_visible_thumbnails_are_loaded(&browser, &fixture).await;
+    location_is_sent_only_with_the_checkbox(&browser, &fixture).await;
     undisplayed_image_reopens_for_free(browser, &fixture).await;
 }
 
@@ -251,6 +252,29 @@ async fn notifications_are_concise_and_actionable(browser: &WebDriverBrowser, fi
     browser.press(Key::Enter).await;
     browser.wait_for_text("#upload-dialog", "received.png was not encrypted: this image is already encrypted").await;
     browser.wait_for_text("#upload-dialog .hint", "move it to").await;
+}
+
+async fn location_is_sent_only_with_the_checkbox(browser: &WebDriverBrowser, fixture: &SharingFixture) {
+    let gallery = serve_gallery(fixture, "bob", "places").await;
+    for (seed, name, keeps_location) in [(70, "home", false), (71, "park", true)] {
+        let original = [&test_png(seed)[..], b"<rdf:RDF><photoshop:City>Oslo</photoshop:City></rdf:RDF>"].concat();
+        let file = format!("{name}.png");
+        fs::write(fixture.path(&file), &original).unwrap();
+        browser.goto("about:blank").await.unwrap();
+        browser.goto(&gallery.address).await.unwrap();
+        wait_until(browser, "document.readyState === 'complete'").await;
+        select_files(browser, fixture, &[&file]).await;
+        browser.find(By::Css("#upload-dialog input")).await.unwrap().send_keys("alice").await.unwrap();
+        if keeps_location {
+            browser.find(By::Css("#upload-dialog .check")).await.unwrap().click().await.unwrap();
+        }
+        activate(browser, "#upload-dialog .main").await;
+        browser.wait_for_text("#notice", "offered to alice").await;
+        let notice = run_script(browser, "return document.getElementById('notice').textContent").await.to_string();
+        assert_eq!(notice.contains("The location was removed from 1 photo."), !keeps_location, "{notice}");
+        fixture.run_ok(&format!("view @places/locked_{file} -o @seen-{file} --user alice")).await;
+        assert_eq!(fs::read(fixture.path(&format!("seen-{file}"))).unwrap() == original, keeps_location);
+    }
 }
 
 /// Double-clicking a tile or holding Enter only opens the prompt, even if the confirm button appears under the pointer

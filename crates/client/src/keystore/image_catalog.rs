@@ -36,12 +36,32 @@ pub struct CatalogEntry {
     /// user, so its ID is a [`UserId`]. Such an image has no sealed file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub link: Option<(UserId, String)>,
+    /// What became of the original's location, if that is known. It is not for the images of `encrypt` and of earlier
+    /// releases, which hold their originals unchanged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) location: Option<CopyLocation>,
+}
+
+/// Whether an encrypted image tells where its photo was taken.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum CopyLocation {
+    /// The original has no location.
+    Absent,
+    /// The image is *cleaned*, and so differs from its original.
+    Removed,
+    Present,
 }
 
 impl CatalogEntry {
     /// Stands in for the entry of an image that was encrypted elsewhere, or whose entry is lost.
     pub(crate) fn unknown(image: ImageId) -> CatalogEntry {
-        CatalogEntry { image, name: image.to_string(), file: None, header: String::new(), original: None, link: None }
+        let name = image.to_string();
+        CatalogEntry { image, name, file: None, header: String::new(), original: None, link: None, location: None }
+    }
+
+    pub(crate) fn is_cleaned(&self) -> bool {
+        self.location == Some(CopyLocation::Removed)
     }
 
     pub(crate) fn contents(&self) -> OriginalImageHash {
@@ -209,6 +229,7 @@ mod tests {
             header: "AAAA".to_owned(),
             original: Some(OriginalImageHash::from_bytes(path)),
             link: None,
+            location: Some(CopyLocation::Removed),
         }
     }
 

@@ -23,6 +23,7 @@ use std::sync::OnceLock;
 
 pub use administered_clusters::AdministeredCluster;
 pub(crate) use administered_clusters::query_identity;
+pub(crate) use image_catalog::CopyLocation;
 pub use image_catalog::{CatalogEntry, OriginalImageHash};
 pub(crate) use joined_clusters::require_single_cluster;
 pub(crate) use leases::OfflineViewLease;

@@ -28,6 +28,9 @@ pub struct Album {
     /// The kind of preview that recipients see before opening an image.
     #[serde(default)]
     pub preview: Option<PreviewKind>,
+    /// Whether users get the photos' locations.
+    #[serde(default)]
+    pub keep_location: bool,
 }
 
 /// A share link to an album.

@@ -11,7 +11,7 @@
 //! a backup, or the noted change was interrupted. If they are ahead, the owner has changed the permission since, e.g.
 //! on another computer.
 
-use image_cloud_base::protocol::rights::ViewBalance;
+use image_cloud_base::protocol::rights::{MAX_VIEWS, ViewBalance};
 use serde::{Deserialize, Serialize};
 
 /// What a recipient or a link may still do with an image, ordered from least to most.
@@ -127,6 +127,11 @@ impl Permission {
         let stays_revoked = actual.is_revoked && left == 0;
         if stays_revoked { Some(Allowance::Revoked) } else { Some(Allowance::Views(left)) }
     }
+}
+
+/// An unlimited link starts with [`MAX_VIEWS`] views and counts down, so any number near that means no limit.
+pub fn limit(views: Option<u64>) -> Option<u64> {
+    views.filter(|views| *views <= MAX_VIEWS / 2)
 }
 
 #[cfg(test)]

@@ -32,6 +32,7 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 use zeroize::Zeroizing;
 
+use super::allowance::limit;
 use super::link_manifest::{ManifestImageEntry, ShareLinkManifest, ThumbnailSeed};
 use super::share::is_rejection;
 use super::{
@@ -148,6 +149,12 @@ impl UserSession {
         };
         // Release 0.2.0 kept the entry of a removed image, without its key.
         manifest.images.retain(|entry| !entry.key.is_empty());
+        // A quota limits an image's views in the ledger alone.
+        for entry in &mut manifest.images {
+            if let Some(balance) = link.rights.get(&entry.image).filter(|balance| !balance.is_revoked) {
+                entry.is_counted = limit(Some(balance.left)).is_some();
+            }
+        }
         let thumbnail_seed = self.recover_or_replace_thumbnail_seed(&mut manifest)?;
 
         Ok(ShareLinkEditor {
@@ -262,7 +269,17 @@ impl ShareLinkEditor<'_> {
         for entry in &mut self.manifest.images {
             entry.is_counted = views.is_some();
         }
+        for added in self.added.get_mut() {
+            added.manifest_entry.is_counted = views.is_some();
+        }
         self.views = views;
+    }
+
+    /// Makes the page count the views of these added images, even in an unlimited link. Changes no balance.
+    pub(super) fn count_views_of(&mut self, images: &BTreeSet<ImageId>) {
+        for added in self.added.get_mut().iter_mut().filter(|added| images.contains(&added.manifest_entry.image)) {
+            added.manifest_entry.is_counted = true;
+        }
     }
 
     /// Removes every image for which `keep` returns false.
@@ -315,12 +332,11 @@ impl ShareLinkEditor<'_> {
         };
         let ledger_image = ShareLinkImage { file: blob, header: header_base64.clone() };
         let catalog_record = CatalogEntry {
-            image,
             name,
-            file: None,
             header: header_base64,
             original: Some(copy.original_hash.clone()),
             link: Some((self.id(), self.manifest.recipient.clone())),
+            ..CatalogEntry::unknown(image)
         };
         self.added.lock().push(AddedImage { manifest_entry, ledger_image, catalog_record });
         Ok(image)
@@ -337,10 +353,7 @@ impl ShareLinkEditor<'_> {
         let mut added = std::mem::take(self.added.get_mut());
         // Concurrent uploads finish in any order, so sort the images by name.
         added.sort_by(|a, b| a.manifest_entry.name.cmp(&b.manifest_entry.name));
-        // `set_view_limit` may have changed the views since an image was added.
-        let is_counted = self.views.is_some();
-        let entries = added.iter().map(|image| ManifestImageEntry { is_counted, ..image.manifest_entry.clone() });
-        self.manifest.images.extend(entries);
+        self.manifest.images.extend(added.iter().map(|image| image.manifest_entry.clone()));
         self.manifest.disclose_thumbnails(&self.thumbnail_seed);
 
         if let Some(published) = &self.published

@@ -1,6 +1,6 @@
 //! Prepares an image for a share link: a screen-sized JPEG where possible, and otherwise the file without its metadata.
-//! The photo's GPS location remains only if the sender asked for the original, or if the metadata cannot be stripped.
-//! In the second case, the sender gets a warning.
+//! A raw or JPEG XL file keeps its other metadata, and loses only its location. The location remains only if the sender
+//! asked for the original.
 
 use std::fmt;
 use std::path::Path;
@@ -9,13 +9,14 @@ use bytes::Bytes;
 use image_cloud_image::seal::sanitize_name;
 use image_cloud_image::{
     DownscaledImage, ImageError, ImageFileFormat, ImageSizeLimits, PreviewKind, detect_corruption,
-    has_color_code_points, strip_metadata,
+    has_color_code_points, remove_location, strip_metadata,
 };
 
+use super::ShareError;
 use super::heif_converter::{self, ConversionError};
 use super::photo_decoder::{DecodedPhoto, HeifConverter, decode_photo};
 use super::photos::{CaptureTime, capture_time};
-use crate::keystore::OriginalImageHash;
+use crate::keystore::{CatalogEntry, OriginalImageHash};
 
 /// The version of an image that a share link serves.
 #[derive(Clone, Debug)]
@@ -40,14 +41,14 @@ impl ShareLinkImageCopy {
     /// Blocks while decoding, and runs an installed converter for HEIC and AVIF files.
     ///
     /// # Errors
-    /// Fails if the file is not an image, is corrupt, or exceeds [`ImageSizeLimits::for_photos`], or if the result
-    /// exceeds the size limit for originals.
+    /// Fails if the file is not an image, is corrupt, or exceeds [`ImageSizeLimits::for_photos`], if its location
+    /// cannot be removed, or if the result exceeds the size limit for originals.
     pub fn from_original(
         name: &str,
         original: Bytes,
         keep_original: bool,
         limits: &ImageSizeLimits,
-    ) -> Result<ShareLinkImageCopy, ImageError> {
+    ) -> Result<ShareLinkImageCopy, ShareError> {
         Self::prepare(name, original, keep_original, limits, heif_converter::convert)
     }
 
@@ -57,13 +58,13 @@ impl ShareLinkImageCopy {
         keep_original: bool,
         limits: &ImageSizeLimits,
         convert: HeifConverter,
-    ) -> Result<ShareLinkImageCopy, ImageError> {
+    ) -> Result<ShareLinkImageCopy, ShareError> {
         let format = ImageFileFormat::detect(&original).ok_or_else(|| ImageError::unrecognized_format(&original))?;
         let decoded = match decode_photo(&original, limits, convert) {
             Ok(decoded) => decoded,
             // An original can be shared without decoding it. It then has no thumbnails.
             Err(_) if keep_original => DecodedPhoto::Unsupported,
-            Err(error) => return Err(error),
+            Err(error) => return Err(error.into()),
         };
         let mut copy = ShareLinkImageCopy {
             name: sanitize_name(name),
@@ -87,6 +88,15 @@ impl ShareLinkImageCopy {
         Ok(copy)
     }
 
+    /// Names the image that the file was decrypted from, if any. A cleaned file does not have its photo's hash.
+    #[must_use]
+    pub(crate) fn decrypted_from(self, entry: Option<&CatalogEntry>) -> ShareLinkImageCopy {
+        match entry {
+            Some(entry) if entry.is_cleaned() => ShareLinkImageCopy { original_hash: entry.contents(), ..self },
+            _ => self,
+        }
+    }
+
     /// Replaces the file with a screen-sized JPEG, which has no metadata.
     fn convert_to_jpeg(&mut self, image: &DownscaledImage) {
         // Color code points mark HDR or wide-gamut color, which the JPEG does not preserve.
@@ -101,7 +111,7 @@ impl ShareLinkImageCopy {
     }
 
     /// Strips the metadata of a file that keeps its format, and records what the sender needs to know.
-    fn strip_metadata_and_warn(&mut self, format: ImageFileFormat, decoded: DecodedPhoto) -> Result<(), ImageError> {
+    fn strip_metadata_and_warn(&mut self, format: ImageFileFormat, decoded: DecodedPhoto) -> Result<(), ShareError> {
         // Some camera raw formats are TIFF files with another extension. Their sensor data is in the metadata, so they
         // cannot be stripped.
         let is_camera_raw = format == ImageFileFormat::Tiff && !format.extension(&self.name).starts_with("tif");
@@ -110,9 +120,11 @@ impl ShareLinkImageCopy {
         if let Some(stripped) = stripped {
             self.bytes = stripped.into();
         } else if let Some(corruption) = detect_corruption(&self.bytes) {
-            return Err(corruption);
-        } else {
-            self.warn(WarningKind::LocationRetained);
+            return Err(corruption.into());
+        } else if let Some(cleaned) =
+            remove_location(&self.bytes).map_err(|_| ShareError::LinkLocationNotRemoved { format })?
+        {
+            self.bytes = cleaned.into();
         }
 
         if format == ImageFileFormat::Heic
@@ -125,8 +137,9 @@ impl ShareLinkImageCopy {
         // An ordinary JPEG goes through `convert_to_jpeg` instead. A JPEG that gets here is a rare variant that could
         // not be decoded, so browsers may not display it either.
         let may_not_display = matches!(format, ImageFileFormat::Heic | ImageFileFormat::Tiff | ImageFileFormat::Jpeg);
-        // An unstripped file got the `LocationRetained` warning above, which already says that it may not display.
-        if is_stripped && may_not_display {
+        if !is_stripped {
+            self.warn(WarningKind::MetadataRetained);
+        } else if may_not_display {
             self.warn(WarningKind::MayNotDisplay);
         }
         Ok(())
@@ -184,7 +197,7 @@ pub struct LinkImageWarning {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum WarningKind {
-    LocationRetained,
+    MetadataRetained,
     Unconverted(ConversionError),
     MayNotDisplay,
     ColorLost,
@@ -195,10 +208,10 @@ impl fmt::Display for LinkImageWarning {
         const EXPORT: &str = "export it as a standard JPEG and share that instead";
         let name = &self.name;
         match &self.kind {
-            WarningKind::LocationRetained => write!(
+            WarningKind::MetadataRetained => write!(
                 formatter,
-                "{name} is shared unmodified, including any location data, and browsers may not display it; hint: \
-                 {EXPORT}"
+                "{name} is shared without a location but with its other metadata, and browsers may not display it; \
+                 hint: {EXPORT}"
             ),
             WarningKind::Unconverted(error) => {
                 let hint = match error {

@@ -56,7 +56,7 @@ impl SealedImageFile {
 
     /// Builds the catalog entry for this image from the original file name and the sealed file's path.
     pub fn to_catalog_entry(&self, name: String, file: Option<PathBuf>) -> CatalogEntry {
-        CatalogEntry { image: self.image, name, file, header: self.header_base64(), original: None, link: None }
+        CatalogEntry { name, file, header: self.header_base64(), ..CatalogEntry::unknown(self.image) }
     }
 
     pub(super) fn header_base64(&self) -> String {

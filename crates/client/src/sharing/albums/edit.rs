@@ -42,6 +42,8 @@ pub struct AlbumEdit {
     pub delete: bool,
     /// What recipients see of an image before they spend a view.
     pub preview: Option<PreviewKind>,
+    /// Whether users get the photos' locations from now on. The album remembers this, and starts without them.
+    pub keep_location: Option<bool>,
     pub limits: ImageSizeLimits,
 }
 
@@ -51,7 +53,9 @@ impl AlbumEdit {
     }
 
     fn only_removes(&self) -> bool {
-        self.add.is_empty() && self.to.is_empty() && self.links.is_empty() && self.preview.is_none() && !self.restore
+        let adds = !self.add.is_empty() || !self.to.is_empty() || !self.links.is_empty();
+        let changes_settings = self.preview.is_some() || self.keep_location.is_some();
+        !adds && !changes_settings && !self.restore
     }
 }
 
@@ -84,6 +88,7 @@ impl UserSession {
             return Err(no_such_album());
         }
         request.preview = edit.preview.or(stored.record.album.preview);
+        request.keep_location = edit.keep_location.unwrap_or(stored.record.album.keep_location);
         request.title = Some(stored.record.album.name.clone());
         let sharer = Sharer::new(self, &request, on_event);
         let recipients = sharer.validate_recipients().await?;
@@ -178,6 +183,7 @@ impl<'a> AlbumContext<'a> {
             set_links: edit.links.clone(),
             link_expiry: edit.links_expire_in.map(|_| self.execution.sharer.request.link_expiry(photos.now())),
             preview: edit.preview,
+            keep_location: edit.keep_location,
             refills: edit.add.is_empty(),
             restored: self.restored_contents(edit, &removed),
             ..self.no_changes()
@@ -236,6 +242,10 @@ impl<'a> AlbumContext<'a> {
             plan = self.plan(changes);
         }
         let execution = &self.execution;
+        while !plan.to_clean.is_empty() {
+            execution.make_stand_ins(&plan).await?;
+            plan = self.plan(changes);
+        }
         if !self.exists && execution.inputs.is_empty() {
             // Every image failed, so do not create an empty album.
             return Ok(());

@@ -75,6 +75,11 @@ impl BatchInputs {
         !self.has_folder && self.arguments.len() == 1 && self.images.len() <= 1
     }
 
+    /// Whether a file of the image is an argument, and was not just found in a folder.
+    pub fn is_named(&self, image: &PlannedImage) -> bool {
+        !self.has_folder || image.files.iter().chain([&image.path]).any(|file| self.arguments.contains(file))
+    }
+
     /// Returns the number of images and failed inputs.
     pub fn total(&self) -> usize {
         self.images.len() + self.failed_paths.len()

@@ -353,14 +353,7 @@ mod tests {
         for user in ["alice", "bob"] {
             let identity = store.prepare(ClusterId([1; 32]), user, None, &|_| unreachable!("no passphrase")).unwrap();
             for (image, name) in [(first, "x.png"), (second, "y.png"), (other, "z.png")] {
-                let entry = CatalogEntry {
-                    image,
-                    name: name.to_owned(),
-                    file: None,
-                    header: String::new(),
-                    original: None,
-                    link: None,
-                };
+                let entry = CatalogEntry { name: name.to_owned(), ..CatalogEntry::unknown(image) };
                 identity.save_catalog_entry(&entry).unwrap();
             }
         }

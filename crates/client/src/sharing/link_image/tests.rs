@@ -2,6 +2,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 
 use super::*;
+use crate::sharing::SharingError;
 
 const LOCATION: &[u8] = b"48.8584N 2.2945E";
 
@@ -35,7 +36,7 @@ fn heif_with_colors(brand: &[u8], side: u32, colors: &[&[u8]]) -> Vec<u8> {
 const WORKING: HeifConverter = |_| Ok(png());
 const MISSING: HeifConverter = |_| Err(ConversionError::NotInstalled);
 
-fn prepare(name: &str, file: &[u8], convert: HeifConverter) -> Result<ShareLinkImageCopy, ImageError> {
+fn prepare(name: &str, file: &[u8], convert: HeifConverter) -> Result<ShareLinkImageCopy, ShareError> {
     ShareLinkImageCopy::prepare(name, Bytes::copy_from_slice(file), false, &ImageSizeLimits::default(), convert)
 }
 
@@ -69,12 +70,16 @@ fn unconverted_heif_loses_its_location() {
 }
 
 #[test]
-fn remaining_location_is_reported_by_file_name() {
+fn file_that_keeps_its_metadata_loses_its_location_or_is_rejected() {
+    let xmp = |end: &str| [b"<rdf:RDF><exif:GPSLatitude>", LOCATION, end.as_bytes()].concat();
     for (name, signature) in [("a.raf", &b"FUJIFILMCCD-RAW "[..]), ("b.jxl", b"\xff\x0a"), ("c.dng", b"II*\0")] {
-        let file = [signature, LOCATION].concat();
-        let copy = prepare(name, &file, WORKING).unwrap();
-        assert_eq!(copy.bytes(), &file);
-        assert!(warnings(&copy).starts_with(&format!("{name} is shared unmodified, including any location data")));
+        let copy = prepare(name, &[signature, &xmp("</exif:GPSLatitude></rdf:RDF>")].concat(), WORKING).unwrap();
+        assert!(copy.bytes().starts_with(signature) && !has_location(copy.bytes()));
+        assert!(
+            warnings(&copy).starts_with(&format!("{name} is shared without a location but with its other metadata"))
+        );
+        let damaged = prepare(name, &[signature, &xmp("")].concat(), WORKING);
+        assert!(matches!(damaged, Err(ShareError::LinkLocationNotRemoved { .. })), "{damaged:?}");
     }
 }
 
@@ -88,9 +93,13 @@ fn original_is_unchanged_but_its_thumbnail_has_no_location() {
 #[test]
 fn unusable_files_are_rejected() {
     let unreachable: HeifConverter = |_| panic!("the converter must not run");
-    assert!(matches!(prepare("a.heic", &heif(b"heic", 15_000), unreachable), Err(ImageError::TooManyPixels { .. })));
-    assert!(matches!(prepare("a.heic", &heif(b"heic", 1)[..40], unreachable), Err(ImageError::Truncated { .. })));
-    assert_eq!(prepare("a.txt", b"text", unreachable).err(), Some(ImageError::NotAnImage));
+    let error = |name, file: &[u8]| match prepare(name, file, unreachable) {
+        Err(ShareError::Sharing(SharingError::Image(error))) => error,
+        other => panic!("{other:?}"),
+    };
+    assert!(matches!(error("a.heic", &heif(b"heic", 15_000)), ImageError::TooManyPixels { .. }));
+    assert!(matches!(error("a.heic", &heif(b"heic", 1)[..40]), ImageError::Truncated { .. }));
+    assert_eq!(error("a.txt", b"text"), ImageError::NotAnImage);
 }
 
 #[test]

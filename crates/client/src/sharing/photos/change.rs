@@ -381,6 +381,20 @@ impl<'a> PermissionChanges<'a> {
         }))
     }
 
+    /// Call this after the changes. A link's list has the keys of its sharp thumbnails while their views are unlimited,
+    /// so it is published again if a number has limited them.
+    pub async fn update_link_lists(&self) -> Result<(), SharingError> {
+        if self.change.takes_away() {
+            return Ok(());
+        }
+        let holders: BTreeSet<UserId> = self.plan.changes.iter().filter_map(|change| change.holder).collect();
+        for link in holders.into_iter().filter_map(|holder| self.photos.link(holder)) {
+            let views_of_added_images = None;
+            self.photos.session.edit_share_link(&link, views_of_added_images).await?.commit().await?;
+        }
+        Ok(())
+    }
+
     /// Returns the active share links that hold a changed copy and end before it, with their names.
     pub fn links_ending_sooner(&self) -> Vec<(String, UnixMillis)> {
         let changed: BTreeSet<ImageId> =

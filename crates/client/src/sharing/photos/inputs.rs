@@ -9,7 +9,7 @@ use image_cloud_base::id::{ImageId, UserId};
 use super::capture_time::{CaptureTime, capture_time};
 use super::entry::{Contents, Entry, Place};
 use super::plan::Command;
-use super::world::Input;
+use super::world::{CopyState, Input};
 use super::{Photos, see};
 use crate::keystore::CatalogEntry;
 use crate::sharing::batch::{canonical, file_name, is_pipe, read_any_image, read_sealed};
@@ -120,6 +120,29 @@ impl Photos<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Finds a cleaned copy with the same contents, name and expiry as `image`. Its file must be beside that of `image`,
+    /// or where it was recorded.
+    pub(in crate::sharing) fn find_cleaned_copy(&self, image: ImageId) -> Result<Option<ImageId>, SharingError> {
+        let (candidates, neighbor) = self.read(|_, world| {
+            let catalog = &world.catalog;
+            let expiry = |image| world.state(image).map(CopyState::own_expiry);
+            let copies = catalog.copies_named(&catalog.contents(image), &catalog.name(image)).iter();
+            let usable = copies.filter(|copy| world.can_open(**copy) && expiry(**copy) == expiry(image));
+            let cleaned = usable.filter_map(|copy| catalog.get(*copy)).filter(|entry| entry.is_cleaned());
+            (Vec::from_iter(cleaned.cloned()), world.files.get(&image).cloned())
+        });
+        for entry in candidates {
+            let Some(recorded) = entry.file.clone() else { continue };
+            let nearby = neighbor.as_ref().zip(recorded.file_name()).map(|(path, name)| path.with_file_name(name));
+            let cleaned = entry.image;
+            if let Some(path) = nearby.into_iter().chain([recorded]).find(|path| self.image_at(path) == Some(cleaned)) {
+                self.found_file(entry, path)?;
+                return Ok(Some(cleaned));
+            }
+        }
+        Ok(None)
     }
 
     /// Reads the files from which the holders' balances of the inputs were given, which tells a duplicate from a renamed

@@ -1,7 +1,8 @@
 //! Checks the three promises on generated histories, with the real planner and steps and a model of the ledger.
 //!
 //! Any command may crash between two effects, and is then repeated. A revocation may run between two effects of a
-//! command that gives. Recipients view, lease and return in between.
+//! command that gives. Recipients view, lease and return in between. Some commands ask for the location, and no other
+//! may offer it to a user who does not have that copy.
 
 mod owner;
 mod relations;
@@ -47,6 +48,8 @@ struct History {
     /// The photos with a future expiry.
     expiries: BTreeMap<usize, UnixMillis>,
     leases: Vec<Holding>,
+    /// The offers before the latest action, whose own are in the owner.
+    earlier_offers: BTreeSet<Holding>,
     steps: Vec<String>,
 }
 
@@ -64,8 +67,11 @@ impl History {
             expected: BTreeMap::new(),
             expiries: BTreeMap::new(),
             leases: Vec::new(),
+            earlier_offers: BTreeSet::new(),
             steps: vec![format!("seed {seed}")],
         };
+        // As an earlier release would, half of the histories start with copies that have the location.
+        history.owner.keeps_location = seed % 2 == 1;
         for photo in 0..PATHS.len() {
             history.edit(photo);
             let share = Action::Share { photo, user: USERS[0], number: 2, lifetime: None, restores: false };
@@ -225,7 +231,10 @@ impl History {
         let owed = number.saturating_sub(self.expected(photo, user).used);
         let owner = &self.owner;
         let copies = owner.world.catalog.copies(&owner.disk[&photo]);
-        let offered = copies.filter(|image| owner.offers.contains(&(*image, user)) && owner.can_open(*image));
+        let is_offered = |holding| owner.offers.contains(&holding) || self.earlier_offers.contains(&holding);
+        let has_location_if_asked = |image| !owner.keeps_location || !owner.world.catalog.is_cleaned(image);
+        let offered = copies
+            .filter(|image| is_offered((*image, user)) && owner.can_open(*image) && has_location_if_asked(*image));
         let views = offered.map(|image| owner.views((image, user))).max();
         assert!(
             views.is_some_and(|views| views >= owed),
@@ -310,7 +319,27 @@ impl History {
             }
             _ => return self.use_a_view(),
         };
+        self.owner.keeps_location = self.random.random_bool(0.15);
+        self.steps.push(format!("keeps location: {}", self.owner.keeps_location));
+        let recipients = self.owner.recipients();
+        let earlier_offers = std::mem::take(&mut self.owner.offers);
+        self.earlier_offers.extend(earlier_offers);
         self.perform(action);
+        self.assert_location_is_protected(&recipients);
+    }
+
+    /// `recipients` had their copies before the latest action.
+    fn assert_location_is_protected(&self, recipients: &BTreeSet<Holding>) {
+        for holding in &self.owner.offers {
+            let is_allowed = self.owner.keeps_location || recipients.contains(holding);
+            let is_cleaned = self.owner.world.catalog.is_cleaned(holding.0);
+            assert!(
+                is_cleaned || is_allowed,
+                "image {} reveals the location\n{}",
+                holding.0.0[0],
+                self.steps.join("\n")
+            );
+        }
     }
 
     fn assert_promises(&self) {
@@ -362,4 +391,36 @@ fn quota_outlasts_an_interrupted_change_of_the_number() {
         owner.run(share(2), [2; 16], usize::MAX).unwrap();
         assert_eq!(owner.balances(), before, "crash after {fuel}");
     }
+}
+
+#[test]
+fn recipient_keeps_a_copy_with_the_location_while_a_new_one_gets_another() {
+    let share = |user| Action::Share { photo: 0, user, number: 2, lifetime: None, restores: false };
+    let album = |user| Action::Album { photo: 0, user, number: 2 };
+    for actions in [USERS.map(share), USERS.map(album), [album(USERS[1]), share(USERS[0])]] {
+        let mut owner = History::new(1).owner;
+        owner.keeps_location = false;
+        let before = owner.balances();
+        for action in actions.repeat(2) {
+            owner.run(action, [0; 16], usize::MAX).unwrap();
+        }
+        let (kept, new): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            owner.balances().into_iter().partition(|((_, user), _)| *user == USERS[0]);
+        assert_eq!(kept, before, "{actions:?}");
+        let new = new.into_iter().map(|((image, _), balance)| (owner.world.catalog.is_cleaned(image), balance.left));
+        assert_eq!(Vec::from_iter(new), [(true, 2)], "{actions:?}");
+    }
+}
+
+#[test]
+fn album_leaves_a_user_the_location_that_a_share_has_sent() {
+    let album = |number| Action::Album { photo: 0, user: USERS[0], number };
+    let share = Action::Share { photo: 0, user: USERS[0], number: 2, lifetime: None, restores: false };
+    let mut owner = History::new(0).owner;
+    for (action, keeps_location) in [(album(2), false), (share, true), (album(3), false)] {
+        owner.keeps_location = keeps_location;
+        owner.run(action, [0; 16], usize::MAX).unwrap();
+    }
+    let (image, _) = owner.balances().into_keys().find(|holding| owner.views(*holding) == 3).unwrap();
+    assert!(!owner.world.catalog.is_cleaned(image));
 }

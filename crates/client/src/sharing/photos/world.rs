@@ -10,7 +10,7 @@ use image_cloud_base::protocol::user::UnixMillis;
 use super::capture_time::CaptureTime;
 use super::entry::{Contents, Place, Scope};
 use super::record::{Holding, PhotoId, Record};
-use crate::keystore::CatalogEntry;
+use crate::keystore::{CatalogEntry, CopyLocation};
 use crate::sharing::album_record::{Access, AlbumRecord};
 use crate::sharing::allowance::Permission;
 use crate::sharing::batch::id_prefix;
@@ -59,6 +59,8 @@ pub struct World {
     pub files: BTreeMap<ImageId, PathBuf>,
     /// The contents of the originals that were read, by path.
     pub originals: BTreeMap<String, Contents>,
+    /// The copies without a location that stand in for the plan's `to_clean`. `None` means that making one has failed.
+    pub stand_ins: BTreeMap<ImageId, Option<ImageId>>,
 }
 
 #[derive(Clone)]
@@ -233,6 +235,15 @@ impl Catalog {
 
     pub fn name(&self, image: ImageId) -> String {
         self.get(image).map_or_else(|| image.to_string(), |entry| entry.name.clone())
+    }
+
+    pub fn is_cleaned(&self, image: ImageId) -> bool {
+        self.get(image).is_some_and(CatalogEntry::is_cleaned)
+    }
+
+    pub fn may_have_location(&self, image: ImageId) -> bool {
+        let location = self.get(image).and_then(|entry| entry.location);
+        matches!(location, None | Some(CopyLocation::Present))
     }
 
     /// Returns an argument that selects the copy in a command.

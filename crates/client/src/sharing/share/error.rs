@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use image_cloud_base::cli::ShellSyntax;
 use image_cloud_base::config::secrets::SecretsError;
 use image_cloud_base::protocol::rights::MAX_RIGHTS;
-use image_cloud_image::ImageError;
+use image_cloud_image::{ImageError, ImageFileFormat};
 use thiserror::Error;
 
 use crate::api::ClientError;
@@ -47,6 +47,13 @@ pub enum ShareError {
     /// The image was saved as `file`, but some recipients have no offer. `retry` is the command that completes it.
     #[error("the image was encrypted but not offered: {source}; hint: run `{retry}` to finish")]
     NotOffered { file: PathBuf, retry: String, source: Box<SharingError> },
+    #[error(
+        "cannot remove the location from this {format} file; hint: export it as a JPEG, or pass --keep-location to send \
+         it with its location"
+    )]
+    LocationNotRemoved { format: ImageFileFormat },
+    #[error("cannot remove the location from this {format} file for a link; hint: export it as a JPEG, and share that")]
+    LinkLocationNotRemoved { format: ImageFileFormat },
 
     #[error("{image} changed while it was being shared; hint: run the command again")]
     Changed { image: String },

@@ -39,7 +39,7 @@ pub struct Execution<'a> {
     pub album: Mutex<Option<AlbumRecord>>,
     /// The numbers of the offers whose stored image the cluster has lost.
     pub lost_offers: BTreeMap<Holding, Vec<u64>>,
-    /// The reports of the images that were encrypted for the album.
+    /// The reports of the images that were encrypted ahead of their delivery.
     pub(super) just_encrypted: Mutex<BTreeMap<ImageId, SharedImage>>,
 }
 
@@ -111,7 +111,7 @@ impl<'a> Execution<'a> {
             || ImageFileFormat::detect(&bytes) == Some(ImageFileFormat::WebP);
         if may_be_encrypted && let Ok(file) = SealedImageFile::parse(bytes.clone(), limits.clone()) {
             let input = self.identify_encrypted(source, &file).await?;
-            return Ok(Input { label: source.label(), ..input });
+            return Ok(Input { label: source.label(), is_in_folder: source.is_in_folder, ..input });
         }
         let (path, name) = (source.path().map(PathBuf::from), source.name.clone());
         Ok(blocking(move || match path {

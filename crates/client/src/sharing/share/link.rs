@@ -127,6 +127,7 @@ impl Execution<'_> {
     /// Returns the version of an image that links serve, usually a screen-sized JPEG.
     async fn prepare_link_copy(&self, planned: &LinkCopy) -> Result<ShareLinkImageCopy, ShareError> {
         let original_input = planned.input.filter(|input| self.inputs[*input].encrypted.is_none());
+        let mut decrypted = None;
         let (name, original) = match (original_input, planned.image) {
             (Some(input), _) => {
                 if let SourceContents::LinkCopy(copy) = &self.sources[input].contents {
@@ -137,6 +138,7 @@ impl Execution<'_> {
             (None, Some(image)) => {
                 let (file, _) = self.read_copy(image).await?;
                 let name = self.photos.name(image);
+                decrypted = self.photos.read(|_, world| world.catalog.get(image).cloned());
                 (name, self.photos.session.open_as_owner(&file).await?.into())
             }
             (None, None) => {
@@ -145,11 +147,12 @@ impl Execution<'_> {
         };
         let send_original = self.sharer.request.send_originals;
         let limits = self.sharer.request.limits.clone();
-        Ok(blocking(move || ShareLinkImageCopy::from_original(&name, original, send_original, &limits)).await?)
+        let copy = blocking(move || ShareLinkImageCopy::from_original(&name, original, send_original, &limits)).await?;
+        Ok(copy.decrypted_from(decrypted.as_ref()))
     }
 
     async fn commit(&self, draft: Draft<'_>, known_blocks: usize) -> Result<(), ShareError> {
-        let Draft { update, editor, until, uploaded, .. } = draft;
+        let Draft { update, mut editor, until, uploaded, .. } = draft;
         let (photos, id) = (self.photos, editor.id());
         let uploaded = uploaded.into_inner();
         if editor.images().is_empty() && !update.added.is_empty() {
@@ -158,6 +161,8 @@ impl Execution<'_> {
         }
         self.record_link(update, id, until, &uploaded)?;
         let copies: Vec<ImageId> = editor.images().into_iter().map(|(copy, _)| copy).collect();
+        let limited = uploaded.iter().filter(|uploaded| uploaded.planned.views.is_some());
+        editor.count_views_of(&limited.map(|uploaded| uploaded.copy).collect());
         let link = editor.commit().await?.link;
 
         // A commit gives every new copy the link's full views and lifetime.

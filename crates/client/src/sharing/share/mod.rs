@@ -1,6 +1,7 @@
 //! Shares images with users and through share links. The CLI and the gallery call [`UserSession::share`], and albums
 //! run the same steps through [`Sharer`].
 
+mod encryption;
 mod error;
 mod execution;
 mod link;
@@ -39,6 +40,8 @@ const LOCK_RETRY_DELAY: Duration = Duration::from_millis(20);
 impl UserSession {
     /// Shares images: creates the requested links, then encrypts each image locally and offers it to the recipients.
     /// If the request has only links, no encrypted file is written. An image that was shared before is reused.
+    ///
+    /// Users get no photo's location, unless [`ShareRequest::keep_location`] is set.
     ///
     /// A repeat adds no views. A photo that you took away from a recipient is [withheld](ShareWarning::Withheld), unless
     /// [`ShareRequest::restore`] is set. Waits while another share or album edit of this user runs.
@@ -80,8 +83,18 @@ impl UserSession {
             photos.start_giving()?;
             photos.read_earlier_files(&execution.inputs)?;
             let expiry = request.expiry(photos.now());
-            let command = Command::Share { users: &users, links: &request.links, expiry, restores: request.restore };
+            let command = Command::Share {
+                users: &users,
+                links: &request.links,
+                expiry,
+                restores: request.restore,
+                keeps_location: request.keep_location,
+            };
             let mut plan = photos.plan(&command, &execution.inputs);
+            while !plan.to_clean.is_empty() {
+                execution.make_stand_ins(&plan).await?;
+                plan = photos.plan(&command, &execution.inputs);
+            }
             execution.restrict(&mut plan).await?;
             execution.give_all(&plan).await
         };

@@ -1,51 +1,16 @@
 //! Carries out the deliveries of a plan: encrypts a copy if it is new, gives the views, and offers it to its users. An
 //! offer is a message in the recipient's inbox.
 
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf, absolute};
-
-use image_cloud_base::id::{ImageId, UserId};
+use image_cloud_base::id::ImageId;
 use image_cloud_base::protocol::inbox::InboxRequest;
-use image_cloud_base::protocol::rights::ViewBalance;
-use image_cloud_base::protocol::user::UnixMillis;
-use image_cloud_base::time::now;
-use image_cloud_image::detect_corruption;
 
 use super::error::quote;
-use super::{ClusterStorage, Execution, ImageSource, SentOffer, ShareError, ShareWarning, SharedImage, blocking};
-use crate::keystore::CatalogEntry;
-use crate::sharing::output_file::OutputDestination;
-use crate::sharing::photos::entry::Entry;
+use super::{ClusterStorage, Execution, SentOffer, ShareError, ShareWarning, SharedImage, blocking};
 use crate::sharing::photos::plan::{Delivery, GiftUpdate, Target};
 use crate::sharing::photos::step::Step;
-use crate::sharing::photos::world::CopyState;
-use crate::sharing::{PreviewMetadata, SealedImageFile, ShareOptions, SharingError, UploadedBlob};
-
-impl SharedImage {
-    /// Describes an image that was already encrypted and has no offers yet.
-    fn new(file: &SealedImageFile, input: String, path: PathBuf) -> SharedImage {
-        SharedImage {
-            image: file.image,
-            input,
-            file: path,
-            file_bytes: file.bytes.len(),
-            encryption: None,
-            offers: Vec::new(),
-            expires: None,
-            is_stored: false,
-            warnings: Vec::new(),
-        }
-    }
-}
+use crate::sharing::{PreviewMetadata, SealedImageFile, SharingError, UploadedBlob};
 
 impl Execution<'_> {
-    /// Encrypts an input that an album needs a file of. It gets no views, so an interruption leaves no access behind.
-    pub async fn encrypt_for_album(&self, input: usize) -> Result<ImageId, ShareError> {
-        let (file, report) = self.encrypt(input, None, &[], None).await?;
-        self.just_encrypted.lock().insert(file.image, report);
-        Ok(file.image)
-    }
-
     pub(super) async fn deliver(&self, delivery: &Delivery, known_blocks: usize) -> Result<SharedImage, ShareError> {
         let (file, mut report) = match (delivery.target, delivery.input) {
             (Target::New { expires }, Some(input)) => {
@@ -66,6 +31,7 @@ impl Execution<'_> {
             self.photos.yield_to_new_blocks(known_blocks, gift.gave.holder, &[image]).await?;
         }
         self.photos.read(|_, world| {
+            report.is_location_removed = world.catalog.is_cleaned(image);
             report.expires = world.state(image).and_then(|state| state.expires);
             let mut users = delivery.gifts.iter().map(|gift| gift.gave.holder);
             for offer in &mut report.offers {
@@ -78,70 +44,6 @@ impl Execution<'_> {
             Err(error) if self.album.lock().is_some() => Err(error.into()),
             Err(error) => Err(self.not_offered_error(report, &delivery.gifts, error)),
         }
-    }
-
-    /// Encrypts an input and saves the file. The copy and the views in its header are recorded before the file appears.
-    async fn encrypt(
-        &self,
-        index: usize,
-        expires: Option<UnixMillis>,
-        gifts: &[GiftUpdate],
-        until: Option<UnixMillis>,
-    ) -> Result<(SealedImageFile, SharedImage), ShareError> {
-        let (source, input, photos) = (self.sources[index], &self.inputs[index], self.photos);
-        let request = self.sharer.request;
-        // Images with the same output path are saved one at a time, so they are numbered in order.
-        let _output_path_guard = self.sharer.lock_output_path(source).await;
-        let original = self.read_original(index).await?;
-        let in_header = || gifts.iter().filter_map(|gift| Some((gift, gift.views_in_header?)));
-        let quotas: BTreeMap<UserId, u64> = in_header().map(|(gift, views)| (gift.gave.holder, views)).collect();
-        let start = now();
-        let options = ShareOptions { expires, form: request.encoding, ..ShareOptions::default() };
-        let bytes = photos.session.seal_locally((&source.name, &original), &quotas, &options, &request.limits).await?;
-        let file = SealedImageFile::parse(bytes, request.limits.clone())?;
-
-        let entry =
-            CatalogEntry { original: Some(input.contents.clone()), ..file.to_catalog_entry(source.name.clone(), None) };
-        let rights = quotas.iter().map(|(user, views)| (*user, ViewBalance::with_views(*views))).collect();
-        photos.update(|world| {
-            world.catalog.insert(entry.clone());
-            world.states.insert(file.image, Some(CopyState { expires, rights, ..CopyState::default() }));
-        });
-        photos.run(&Vec::from_iter(until.map(|until| Step::ExpireBy(file.image, until))), None).await?;
-        let path = self.save(source, &file, entry, in_header().map(|(gift, _)| gift.entry(file.image)).collect())?;
-
-        let mut report = SharedImage::new(&file, input.label.clone(), path);
-        report.encryption = Some((original.len(), now().since(start)));
-        if let Some(damage) = detect_corruption(&original) {
-            report.warnings.push(ShareWarning::Corrupt { image: source.label(), damage: damage.to_string() });
-        }
-        Ok((file, report))
-    }
-
-    /// Records a copy, then saves its file, and returns the path.
-    pub(super) fn save(
-        &self,
-        source: &ImageSource,
-        file: &SealedImageFile,
-        entry: CatalogEntry,
-        gifts: Vec<Entry>,
-    ) -> Result<PathBuf, ShareError> {
-        let path_of = |destination: &OutputDestination| {
-            destination.file().map_or_else(|| destination.name().into(), Path::to_owned)
-        };
-        let record_and_write = |destination: &OutputDestination| -> Result<OutputDestination, ShareError> {
-            let writer = destination.open()?;
-            let entry = CatalogEntry { file: absolute(path_of(destination)).ok(), ..entry.clone() };
-            self.photos.record_copy(entry)?;
-            self.photos.log(gifts)?;
-            Ok(writer.publish_buffered(&file.bytes, destination)?)
-        };
-        let written = match &source.destination {
-            OutputDestination::Numbered(path) => self.sharer.outputs.save_with(path, record_and_write)?,
-            named => record_and_write(named)?,
-        };
-        self.photos.found_file(entry, path_of(&written))?;
-        Ok(path_of(&written))
     }
 
     /// Gives each user their views and an offer. One user's failure does not affect the others.
@@ -188,8 +90,12 @@ impl Execution<'_> {
         for &lost_number in lost.filter(|lost_number| Some(**lost_number) != number) {
             session.send_inbox_request(&InboxRequest::Close { number: lost_number }).await?;
         }
+        // The offer may be of a stand-in for the album's image.
+        let copies: Vec<ImageId> = self.photos.read(|_, world| world.catalog.copies(&gift.gave.contents).collect());
         if let Some(album) = &mut *self.album.lock() {
-            album.state.pending_offers.remove(&(user.name.clone(), file.image));
+            for image in copies.into_iter().chain([file.image]) {
+                album.state.pending_offers.remove(&(user.name.clone(), image));
+            }
         }
         Ok(number)
     }

@@ -27,6 +27,14 @@ pub struct ShareOutcome {
     pub failures: Vec<ShareFailure>,
 }
 
+impl ShareOutcome {
+    /// Returns the number of inputs that users get without their location.
+    pub fn removed_location_count(&self) -> usize {
+        let cleaned = self.images.iter().filter(|image| image.is_location_removed);
+        cleaned.map(|image| &image.input).collect::<BTreeSet<_>>().len()
+    }
+}
+
 /// An image that was encrypted and offered.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -39,6 +47,8 @@ pub struct SharedImage {
     pub file_bytes: usize,
     /// The size of the original and the time taken to encrypt it, or `None` if it was already encrypted.
     pub encryption: Option<(usize, Duration)>,
+    /// Whether the encrypted file lacks the original's location, and so is not an exact copy.
+    pub is_location_removed: bool,
     pub offers: Vec<SentOffer>,
     pub expires: Option<UnixMillis>,
     /// Whether recipients can fetch the image while this machine is offline.
@@ -132,7 +142,7 @@ pub enum ShareWarning {
     Corrupt { image: String, damage: String },
     /// The upload failed, so the image is offered from this machine.
     NotStored { image: String, reason: String },
-    /// A link serves an image with its location data, or in a format that some browsers cannot display.
+    /// A link serves an image with less color, or in a format that some browsers cannot display.
     LinkImage(LinkImageWarning),
     /// The nodes have no public address for links.
     LinkNotPublic,

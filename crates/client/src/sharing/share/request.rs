@@ -40,6 +40,8 @@ pub struct ShareRequest {
     pub title: Option<String>,
     /// Whether links serve the original files, including their location data, instead of resized copies.
     pub send_originals: bool,
+    /// Whether users get the photos' locations. By default, they get files without them. This does not affect links.
+    pub keep_location: bool,
     /// Whether to give back the photos that you took away from these recipients.
     pub restore: bool,
     pub storage: ClusterStorage,
@@ -122,12 +124,14 @@ pub fn parse_display_name(text: &str) -> Result<String, String> {
     Ok(name.to_owned())
 }
 
-/// An image to share: an original, or a file that you encrypted earlier. A file is read only while it is processed.
+/// An image to share: an original, or a file that you encrypted earlier, which is sent as it is, with any location. A file
+/// is read only while it is processed.
 #[derive(Clone, Debug)]
 pub struct ImageSource {
     pub(in crate::sharing) name: String,
     pub(super) contents: SourceContents,
     pub(super) destination: OutputDestination,
+    pub(super) is_in_folder: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -143,7 +147,7 @@ impl ImageSource {
         let path = path.into();
         let name = file_name(&path);
         let destination = OutputDestination::Numbered(path.with_file_name(default_sealed_name(&path)));
-        ImageSource { name, contents: SourceContents::File(path), destination }
+        ImageSource { name, contents: SourceContents::File(path), destination, is_in_folder: false }
     }
 
     /// An image in memory. Its encrypted copy is saved in `directory` as `locked_NAME.png`.
@@ -162,13 +166,20 @@ impl ImageSource {
     fn named(name: &str, contents: SourceContents, directory: &Path) -> ImageSource {
         let name = sanitize_name(name);
         let destination = OutputDestination::Numbered(directory.join(default_sealed_name(Path::new(&name))));
-        ImageSource { name, contents, destination }
+        ImageSource { name, contents, destination, is_in_folder: false }
     }
 
     /// Saves the encrypted copy at `destination` instead.
     #[must_use]
     pub fn with_destination(self, destination: OutputDestination) -> ImageSource {
         ImageSource { destination, ..self }
+    }
+
+    /// Marks a file that the owner did not name. If it is encrypted, users do not get its location.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn found_in_folder(self, is_in_folder: bool) -> ImageSource {
+        ImageSource { is_in_folder, ..self }
     }
 
     /// Removes duplicates: if several paths lead to the same file, only the first is kept.

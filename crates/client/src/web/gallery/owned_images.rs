@@ -305,6 +305,7 @@ async fn change_permission(
         results.push(changes.apply(index, new_request_id()).await);
     }
     let applied = results.into_iter().filter_map(Result::transpose).collect::<Result<_, _>>().map_err(api_error)?;
+    changes.update_link_lists().await.map_err(api_error)?;
     changes.photos.take_damage().map_or(Ok(applied), |error| Err(api_error(error)))
 }
 

@@ -20,6 +20,8 @@ pub struct GallerySealUrlQuery {
     to: String,
     /// The kind of preview that recipients see before opening the image, if any.
     preview: Option<PreviewKind>,
+    #[serde(default)]
+    keep_location: bool,
 }
 
 #[derive(Default, Serialize)]
@@ -27,6 +29,7 @@ pub struct GallerySealResponse {
     file: String,
     image: Option<ImageId>,
     already_encrypted: bool,
+    location_removed: bool,
     /// Whether the image was offered to every recipient.
     is_offered: bool,
     warnings: Vec<String>,
@@ -53,6 +56,7 @@ pub async fn seal_and_offer(
     let request = ShareRequest {
         to: recipients,
         preview: query.preview,
+        keep_location: query.keep_location,
         storage,
         limits: gallery.limits.clone(),
         ..ShareRequest::default()
@@ -67,6 +71,7 @@ pub async fn seal_and_offer(
         response.file = display_name(&shared.file);
         response.image = Some(shared.image);
         response.already_encrypted = shared.encryption.is_none();
+        response.location_removed = shared.is_location_removed;
         response.is_offered = !outcome.warnings.iter().any(|warning| matches!(warning, ShareWarning::Withheld(_)));
     }
     match outcome.failures.pop().map(|failure| failure.error) {
@@ -76,6 +81,11 @@ pub async fn seal_and_offer(
             response.warnings.push(format!("the offer failed ({source}); hint: to retry, drop the image here again"));
         }
         Some(ShareError::AllWithheld) => return Err(api_error(response.warnings.join("; "))),
+        Some(ShareError::LocationNotRemoved { .. }) => {
+            let message =
+                "cannot remove this photo's location; hint: export it as a JPEG, or choose to send the location";
+            return Err(api_error(message));
+        }
         Some(error) => return Err(api_error(error)),
         None => {}
     }

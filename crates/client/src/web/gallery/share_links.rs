@@ -86,14 +86,15 @@ pub async fn stage_copy(
     Query(query): Query<StageLinkImageUrlQuery>,
     body: Bytes,
 ) -> JsonResult<u64> {
-    let (original, name) = match query.image {
-        None => (body, query.name),
+    let (original, entry) = match query.image {
+        None => (body, None),
         Some(image) => {
             let entry = gallery.session.identity.catalog_entry(image).map_err(api_error)?;
             let original = gallery.open_as_owner(image).await?;
-            (original.into(), entry.map_or(query.name, |entry| entry.name))
+            (original.into(), entry)
         }
     };
+    let name = entry.as_ref().map_or(query.name, |entry| entry.name.clone());
     if has_sealed_prefix(&original) {
         return Err(api_error(ShareError::LinkToEncrypted { image: name }));
     }
@@ -102,7 +103,7 @@ pub async fn stage_copy(
     let copy = web::block(move || ShareLinkImageCopy::from_original(&name, original, send_original, &limits))
         .await?
         .map_err(api_error)?;
-    Ok(Json(gallery.staged_images.insert(copy)))
+    Ok(Json(gallery.staged_images.insert(copy.decrypted_from(entry.as_ref()))))
 }
 
 #[derive(Deserialize)]

@@ -72,7 +72,7 @@ pub struct AlbumArguments {
     #[arg(long, value_name = "NAME", requires = "name")]
     pub remove: Vec<String>,
     /// Revoke all access and delete the album, but not its image files
-    #[arg(long, requires = "name", conflicts_with_all = ["images", "to", "link", "remove", "preview", "restore"])]
+    #[arg(long, requires = "name", conflicts_with_all = ["images", "to", "link", "remove", "preview", "keep_location", "restore"])]
     pub delete: bool,
     /// Make the cluster match the album, e.g. after a restore; every other edit also does this
     #[arg(long, requires = "name")]
@@ -82,6 +82,9 @@ pub struct AlbumArguments {
     /// Show a small preview in share links, and to users for images added from now on: blurred, or unblurred with =sharp
     #[arg(long, value_name = "KIND", value_enum, num_args = 0..=1, require_equals = true, default_missing_value = "blurred", requires = "name")]
     pub preview: Option<PreviewSharpnessArgument>,
+    /// Let the album's users see where the photos were taken, until you pass =false (by default, the location is removed)
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", requires = "name")]
+    pub keep_location: Option<bool>,
     #[command(flatten)]
     pub user: UserIdentityArguments,
     /// Output format for listing albums (use --json for edits)
@@ -106,6 +109,7 @@ pub async fn run(
         repair,
         restore,
         preview,
+        keep_location,
         user,
         output,
     } = arguments;
@@ -113,8 +117,9 @@ pub async fn run(
     check_image_paths(&paths)?;
     let has_additions = !images.is_empty() || !to.is_empty() || !link.is_empty();
     let has_removals = delete || !remove.is_empty();
+    let has_settings = preview.is_some() || keep_location.is_some();
     // `--repair` needs no field in `AlbumEdit`: even an empty edit makes the cluster match the album.
-    let is_edit = has_additions || has_removals || repair || restore.restore || preview.is_some();
+    let is_edit = has_additions || has_removals || repair || restore.restore || has_settings;
 
     let mut edit = AlbumEdit::default();
     edit.to = merge_recipients(&to)?;
@@ -124,6 +129,7 @@ pub async fn run(
     edit.delete = delete;
     edit.restore = restore.restore;
     edit.preview = preview.map(PreviewKind::from);
+    edit.keep_location = keep_location;
     edit.limits = target.limits();
 
     let session = user.open(target).await?;
@@ -164,7 +170,7 @@ fn sources_with_all_names(inputs: &BatchInputs) -> Vec<ImageSource> {
         if is_original {
             sources.extend(image.files.iter().map(ImageSource::file));
         } else {
-            sources.push(ImageSource::file(inputs.best_path(image)));
+            sources.push(ImageSource::file(inputs.best_path(image)).found_in_folder(!inputs.is_named(image)));
         }
     }
     sources
@@ -309,6 +315,9 @@ fn albums_table(albums: &[Album], image_names: &BTreeMap<ImageId, String>) -> Ta
         let mut recipients = Vec::new();
         for (recipient, views) in &album.readers {
             recipients.push(format!("{recipient}: {}", pluralize(*views, "view", "views")));
+        }
+        if album.keep_location {
+            recipients.push("(with locations)".to_owned());
         }
         let links: Vec<String> = album.links.keys().map(ToString::to_string).collect();
         table.add_row([one_line(&album.name), images, recipients.join("\n"), links.join(", ")]);

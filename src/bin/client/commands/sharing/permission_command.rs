@@ -77,6 +77,10 @@ impl PermissionCommand<'_> {
         }
 
         self.apply(&changes, &batch).await;
+        if let Err(error) = changes.update_link_lists().await {
+            let hint = "; hint: the views were changed, but the link may still show sharp thumbnails";
+            batch.runner.defer_error(CommandError::from(error).with_hints(hint));
+        }
         batch.runner.print(|| {
             report_withheld(changes.withheld(), &|image| self.undo_command(image), self.reporter(), self.user())
         });

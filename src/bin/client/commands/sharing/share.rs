@@ -51,7 +51,7 @@ Examples:
   client share *.jpg --to bob=3,carol=1 --user alice
   client share holiday.jpg --link Grandma=3 --expires 5d
 
-Encrypts each image on this machine, saves it next to the original as locked_NAME.png, and offers it for 30 days. \
+Removes each image's location, encrypts it on this machine, saves it next to the original as locked_NAME.png, and offers it for 30 days. \
 The cluster stores a copy that only the recipients can open, so this machine can be offline when they fetch it. A \
 repeat adds no views, and after an edit, the remaining views move to the new version. A photo that you took away from \
 a recipient is withheld.")]
@@ -70,6 +70,9 @@ pub struct ShareArguments {
     /// Serve the original files through the link (by default, images are resized and stripped of location data)
     #[arg(long, requires = "link")]
     pub original: bool,
+    /// Let the users in --to see where the photos were taken (by default, the location is removed)
+    #[arg(long, requires = "to")]
+    pub keep_location: bool,
     /// Show recipients a small preview of unopened images: blurred, or unblurred with =sharp
     #[arg(long, value_name = "KIND", value_enum, num_args = 0..=1, require_equals = true, default_missing_value = "blurred", conflicts_with = "no_keep")]
     pub preview: Option<PreviewSharpnessArgument>,
@@ -114,6 +117,7 @@ pub async fn run(
     request.expires_in = arguments.expires;
     request.preview = arguments.preview.map(PreviewKind::from);
     request.send_originals = arguments.original;
+    request.keep_location = arguments.keep_location;
     request.storage = if arguments.no_keep { ClusterStorage::Off } else { ClusterStorage::Required };
     request.encoding = arguments.encoding.into();
     request.restore = arguments.restore.restore;
@@ -126,7 +130,8 @@ pub async fn run(
     let undo = |image: &WithheldImage| {
         let storage = if arguments.no_keep { " --no-keep" } else { "" };
         let expires = expires_flag(arguments.expires);
-        format!("client share {}{}{expires}{storage} --restore", input_argument(image), recipient_flag(image))
+        let location = if arguments.keep_location && !image.is_link { " --keep-location" } else { "" };
+        format!("client share {}{}{expires}{storage}{location} --restore", input_argument(image), recipient_flag(image))
     };
     let printer = SharePrinter::new(reporter, &session, album, &batch.runner, &undo);
     let bar = &batch.runner.bar;
@@ -162,21 +167,22 @@ fn describe_availability(images: &[SharedImage]) -> Option<String> {
 
 /// Returns the images to share. Without `output`, each is encrypted next to its original.
 fn image_sources(inputs: &BatchInputs, output: Option<PathBuf>) -> Result<Vec<ImageSource>, CommandError> {
-    let paths = inputs.images.iter().map(|image| inputs.best_path(image));
+    let source = |image| ImageSource::file(inputs.best_path(image)).found_in_folder(!inputs.is_named(image));
     if output.is_none() {
-        return Ok(paths.map(ImageSource::file).collect());
+        return Ok(inputs.images.iter().map(source).collect());
     }
     let output_arguments = ImageOutputArguments { output, force: ForceOverwriteArgument { force: false } };
     let directory_in_hint = "locked/";
     let outputs = output_arguments.resolve(inputs, directory_in_hint)?;
     let mut sources = Vec::new();
-    for path in paths {
+    for image in &inputs.images {
+        let path = inputs.best_path(image);
         // `-o` names either one file, or a directory in which a name that is taken gets a number.
         let destination = match outputs.named() {
             Some(file) => file.clone(),
             None => OutputDestination::Numbered(outputs.directory().join(default_sealed_name(path))),
         };
-        sources.push(ImageSource::file(path).with_destination(destination));
+        sources.push(source(image).with_destination(destination));
     }
     Ok(sources)
 }

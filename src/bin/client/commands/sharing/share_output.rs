@@ -96,6 +96,15 @@ impl<'a> SharePrinter<'a> {
 
     /// Prints the summary, and fails if anything failed. `input_count` is the number of images given.
     pub fn finish(self, outcome: ShareOutcome, input_count: usize) -> Result<(), CommandError> {
+        let cleaned_count = outcome.removed_location_count();
+        if cleaned_count > 0 && !self.reporter.is_json {
+            let images = pluralize(cleaned_count as u64, "image", "images");
+            let text = format!(
+                "removed the location from the encrypted copy of {images}; to send it, pass the originals with \
+                 --keep-location"
+            );
+            self.runner.bar.suspend(|| notify(text));
+        }
         let mut image_errors = Vec::new();
         let mut general_errors = Vec::new();
         for failure in outcome.failures {
@@ -139,7 +148,7 @@ impl<'a> SharePrinter<'a> {
             "input": input, "output": output, "output_bytes": shared.file_bytes, "image": shared.image,
             "already_encrypted": shared.encryption.is_none(), "owner": self.owner, "recipients": recipients,
             "offers": offers, "stored_in_cluster": shared.is_stored, "expires_unix_ms": shared.expires,
-            "album": self.album
+            "album": self.album, "location_removed": shared.is_location_removed
         });
         let report = Report::new("shared", fields).printed_warnings(shared.warnings.iter().map(ToString::to_string));
         let report = match shared.encryption {

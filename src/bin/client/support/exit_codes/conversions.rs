@@ -247,6 +247,7 @@ impl From<ShareError> for CommandError {
             | ShareError::LinkToEncrypted { .. }
             | ShareError::ExpiryOfEncrypted { .. }
             | ShareError::AmbiguousImage { .. } => CliExitCode::Usage,
+            ShareError::LocationNotRemoved { .. } | ShareError::LinkLocationNotRemoved { .. } => CliExitCode::Corrupt,
             ShareError::NoSuchAlbum { .. }
             | ShareError::NotInAlbum { .. }
             | ShareError::RecipientGone { .. }

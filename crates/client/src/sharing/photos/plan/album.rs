@@ -10,7 +10,7 @@ use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_image::PreviewKind;
 
 use super::give::{Deliveries, Wish, delivery, number_of_other_routes};
-use super::{Difference, Planner, Target, Verdict, WithheldImage, WithheldReason};
+use super::{Cleaning, Difference, Planner, Target, Verdict, WithheldImage, WithheldReason};
 use crate::sharing::LinkRecipient;
 use crate::sharing::album_record::AlbumRecord;
 use crate::sharing::names::fold_name;
@@ -37,12 +37,19 @@ pub struct AlbumChanges {
     pub set_links: Vec<LinkRecipient>,
     pub link_expiry: Option<UnixMillis>,
     pub preview: Option<PreviewKind>,
+    pub keep_location: Option<bool>,
     /// Whether the edit names no image, so that a number refills.
     pub refills: bool,
     /// The contents whose blocks are lifted, for the named recipients or else for all.
     pub restored: BTreeSet<Contents>,
     /// Whether to report the withheld images that the edit does not concern too.
     pub lists_all_withheld: bool,
+}
+
+impl AlbumChanges {
+    pub(super) fn keeps_location(&self) -> bool {
+        self.keep_location.unwrap_or(self.album.album.keep_location)
+    }
 }
 
 pub(super) struct Member {
@@ -61,6 +68,7 @@ impl Planner<'_> {
         self.adopt();
         album.album.readers.extend(changes.set_recipients.clone());
         album.album.preview = changes.preview.or(album.album.preview);
+        album.album.keep_location = self.keeps_location;
         album.state.removed_recipients.retain(|name| !changes.set_recipients.contains_key(name));
         album.state.removed_recipients.extend(changes.remove_recipients.iter().cloned());
         album.state.removed_images.extend(&changes.remove_images);
@@ -170,16 +178,19 @@ impl Planner<'_> {
                 catalog.contents(*image) == input.contents
                     && self.world.files.contains_key(image)
                     && !self.world.has_lapsed(*image)
+                    && (input.encrypted.is_some() || !self.lacks_location(*image))
             };
             let (mut kept, replaces): (Vec<ImageId>, Vec<ImageId>) = earlier.into_iter().partition(is_intact);
             let is_new = kept.is_empty();
             if is_new {
                 // Any file will do, but one with a user's views spares them a move.
                 let is_lasting = |image| self.world.can_open(image) && self.inherited_expiry(Some(image)).is_none();
-                let reusable = input.files.iter().copied().filter(|image| is_lasting(*image));
+                let reusable =
+                    input.files.iter().copied().filter(|image| is_lasting(*image) && !self.lacks_location(*image));
                 let has_views =
                     |image: &ImageId| self.world.holders_of(*image).iter().any(|holder| self.has_gift(*image, *holder));
-                let Some(image) = input.encrypted.or_else(|| reusable.min_by_key(|image| !has_views(image))) else {
+                let rank = |image: &ImageId| (!has_views(image), catalog.may_have_location(*image));
+                let Some(image) = input.encrypted.or_else(|| reusable.min_by_key(rank)) else {
                     self.plan.to_encrypt.push(index);
                     continue;
                 };
@@ -329,6 +340,10 @@ impl Planner<'_> {
                 return;
             }
         };
+        let Some(target) = self.protect_location(target, &wish, Cleaning { input: member.input, is_requested }) else {
+            self.plan.differ(Difference::Missing, (member.image, holder));
+            return;
+        };
 
         let mut update = self.update_gift(&wish, target);
         if let (Some(gift), Some(current)) = (&gift, wish.current)
@@ -356,16 +371,27 @@ impl Planner<'_> {
     fn album_target(&self, member: &Member, wish: &Wish<'_>, needs_offer: bool) -> Option<Target> {
         let world = self.world;
         let has_expiry = self.inherited_expiry(wish.current).is_some();
+        let has_same_contents = *wish.contents == member.contents;
+        let fits_member = !has_expiry && has_same_contents && world.can_open(member.image);
+        let has_original = member.input.is_some_and(|index| self.inputs[index].encrypted.is_none());
+        let is_location_at_hand =
+            has_same_contents && !self.lacks_location(member.image) && (fits_member || has_original);
         let is_in_place = |image: &ImageId| {
+            let must_get_location = self.lacks_location(*image) && is_location_at_hand;
             world.can_open(*image)
                 && world.catalog.contents(*image) == *wish.contents
                 && !member.replaces.contains(image)
+                && !must_get_location
         };
-        let in_place = wish.current.filter(is_in_place);
-        let fits_member = !has_expiry && *wish.contents == member.contents && world.can_open(member.image);
-        match (in_place, member.input) {
+        // If the file of such a copy is gone, adding the original again moves the views to the member.
+        let has_more_than_member = |image: ImageId| {
+            let may_have_file = member.input.is_none() || world.files.contains_key(&image);
+            world.catalog.is_cleaned(member.image) && !world.catalog.is_cleaned(image) && may_have_file
+        };
+        match (wish.current.filter(is_in_place), member.input) {
             // An offer needs the copy's file, and the album looks after only its own.
             (Some(image), _) if !needs_offer || !fits_member => Some(Target::Existing(image)),
+            (Some(image), _) if has_more_than_member(image) => Some(Target::Existing(image)),
             _ if fits_member => Some(Target::Existing(member.image)),
             (_, Some(index)) => {
                 let target = self.choose_target(&self.inputs[index], Some(wish), None);

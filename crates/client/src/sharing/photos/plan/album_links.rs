@@ -13,7 +13,7 @@ use super::album::Member;
 use super::{AlbumChanges, Difference, LinkCopy, LinkUpdate, Planner, Verdict};
 use crate::sharing::LinkRecipient;
 use crate::sharing::album_record::{AlbumRecord, LinkState};
-use crate::sharing::allowance::Allowance;
+use crate::sharing::allowance::{Allowance, limit};
 use crate::sharing::names::fold_name;
 use crate::sharing::photos::entry::Scope;
 use crate::sharing::photos::step::{Step, Views};
@@ -255,9 +255,4 @@ impl LinkNumber {
             (self.new < self.old).then_some(Views::Exactly(unused))
         }
     }
-}
-
-/// An unlimited link starts with [`MAX_VIEWS`] views and counts down, so any number near that means no limit.
-fn limit(views: Option<u64>) -> Option<u64> {
-    views.filter(|views| *views <= MAX_VIEWS / 2)
 }

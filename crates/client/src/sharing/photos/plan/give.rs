@@ -71,9 +71,11 @@ impl Planner<'_> {
             let expires = world.state(*image).and_then(|state| state.own_expiry());
             let has_expiry = requested.map_or(expires == inherited, |requested| requested.is_met_by(expires));
             let is_free = named.contains(image) && !wish.is_some_and(|wish| self.has_gift(*image, wish.holder));
-            world.can_open(*image) && has_expiry && (Some(*image) == current || is_free)
+            let is_usable = world.can_open(*image) && has_expiry && !self.lacks_location(*image);
+            is_usable && (Some(*image) == current || is_free)
         };
-        match input.files.iter().copied().filter(fits).min_by_key(|image| Some(*image) != current) {
+        let rank = |image: &ImageId| (Some(*image) != current, world.catalog.may_have_location(*image));
+        match input.files.iter().copied().filter(fits).min_by_key(rank) {
             Some(image) => Target::Existing(image),
             None => Target::New { expires: requested.map(|requested| requested.at).or(inherited) },
         }

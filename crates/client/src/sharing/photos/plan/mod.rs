@@ -6,6 +6,7 @@
 //! 2. Lift the blocks that the owner asks to lift.
 //! 3. Finish what an interruption or a restore has left undone (`repair`).
 //! 4. Give, unless a block bars the photo (`give`, for `share`, `album` and `grant`).
+//! 5. Choose a copy that does not reveal where the photo was taken (`location`).
 //!
 //! Taking away (`take`) needs no balances, so that it starts at once.
 
@@ -14,6 +15,7 @@ mod album;
 mod album_links;
 mod give;
 mod grant;
+mod location;
 mod repair;
 mod share;
 mod take;
@@ -28,7 +30,7 @@ pub use self::album::AlbumChanges;
 pub use self::grant::ViewsChange;
 pub use self::share::{EncryptTerms, Expiry};
 pub use self::work::{
-    Change, Delivery, Difference, GiftUpdate, LinkCopy, LinkUpdate, Plan, Target, Unmatched, WithheldImage,
+    Change, Cleaning, Delivery, Difference, GiftUpdate, LinkCopy, LinkUpdate, Plan, Target, Unmatched, WithheldImage,
     WithheldReason,
 };
 use super::blocks::{Bar, Blocks};
@@ -46,6 +48,7 @@ pub enum Command<'a> {
         links: &'a [LinkRecipient],
         expiry: Option<Expiry>,
         restores: bool,
+        keeps_location: bool,
     },
     Encrypt {
         users: &'a [(UserId, u64)],
@@ -72,11 +75,18 @@ pub enum Command<'a> {
 
 /// Plans a command. The record must have seen its inputs.
 pub fn plan(command: &Command<'_>, inputs: &[Input], record: &Record, world: &World) -> Plan {
-    let mut planner = Planner { record: record.clone(), world, inputs, blocks: BTreeMap::new(), plan: Plan::default() };
+    let (keeps_location, restores) = match command {
+        Command::Share { keeps_location, restores, .. } => (*keeps_location, *restores),
+        Command::Album(changes) => (changes.keeps_location(), !changes.restored.is_empty()),
+        _ => (false, false),
+    };
+    let blocks = BTreeMap::new();
+    let mut planner =
+        Planner { record: record.clone(), world, inputs, keeps_location, restores, blocks, plan: Plan::default() };
     planner.plan.known_blocks = record.blocks.len();
     match *command {
         Command::Adopt => planner.adopt(),
-        Command::Share { users, links, expiry, restores } => planner.share(users, links, expiry, restores),
+        Command::Share { users, links, expiry, restores, .. } => planner.share(users, links, expiry, restores),
         Command::Encrypt { users, restores } => planner.encrypt(users, restores),
         Command::Album(changes) => planner.album(changes),
         Command::Give { ref scope, change, restores } => planner.change_views(scope, change, restores),
@@ -92,6 +102,10 @@ struct Planner<'a> {
     record: Record,
     world: &'a World,
     inputs: &'a [Input],
+    /// Whether the owner asks for users to get the photos' locations.
+    keeps_location: bool,
+    /// Whether a share or an album edit gives back what was taken away.
+    restores: bool,
     /// The indexes that were built since the latest block or lift, by recipient.
     blocks: BTreeMap<Vec<Scope>, Blocks>,
     plan: Plan,

@@ -6,7 +6,7 @@ use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::user::UnixMillis;
 
 use super::give::{Deliveries, Wish, delivery};
-use super::{LinkCopy, LinkUpdate, Planner, Verdict, WithheldImage, WithheldReason};
+use super::{Cleaning, LinkCopy, LinkUpdate, Planner, Verdict, WithheldImage, WithheldReason};
 use crate::sharing::LinkRecipient;
 use crate::sharing::names::{fold_name, normalize_name};
 use crate::sharing::photos::entry::{Contents, Place, Route, Scope};
@@ -127,9 +127,10 @@ impl Planner<'_> {
                 first_files.extend(wish.path.clone().map(|path| (photo, path)));
                 GiftKey::Balance(photo)
             };
-            // Of several inputs for one gift, the newest version gets it, and then the first file.
+            // Of several inputs for one gift, the newest version gets it, then the user's copy, then the first file.
+            let is_current = input.is_in_folder && input.encrypted.is_some() && input.encrypted == wish.current;
             match wishes.get(&key) {
-                Some((chosen, earlier, _)) if earlier.contents == wish.contents => {
+                Some((chosen, earlier, _)) if earlier.contents == wish.contents && !is_current => {
                     _ = duplicates.insert(index, *chosen);
                 }
                 _ => duplicates.extend(wishes.insert(key, (index, wish, until)).map(|(older, ..)| (older, index))),
@@ -137,6 +138,8 @@ impl Planner<'_> {
         }
         for (index, wish, until) in wishes.into_values() {
             let target = self.choose_target(&inputs[index], Some(&wish), expiry);
+            let cleaning = Cleaning { input: Some(index), is_requested: true };
+            let Some(target) = self.protect_location(target, &wish, cleaning) else { continue };
             let update = self.update_gift(&wish, target);
             delivery(deliveries, index, Some(index), target).add(update, until, self.is_held(&wish));
         }

@@ -19,6 +19,8 @@ pub struct Plan {
     pub entries: Vec<Entry>,
     /// The inputs that an album needs an encrypted file of. It is planned again once they exist.
     pub to_encrypt: Vec<usize>,
+    /// The copies that need a stand-in without the location. The command is planned again once the world has those.
+    pub to_clean: BTreeMap<ImageId, Cleaning>,
     pub album: Option<AlbumRecord>,
     pub close_links: Vec<UserId>,
     /// Removals and repairs. The steps of one list are in order, and the lists are independent.
@@ -67,6 +69,13 @@ pub enum Difference {
     Missing,
     /// The cluster has lost the stored image.
     Lost,
+}
+
+/// Why a copy needs a stand-in. The fields are those of the [`Delivery`] that waits for it.
+#[derive(Clone, Copy)]
+pub struct Cleaning {
+    pub input: Option<usize>,
+    pub is_requested: bool,
 }
 
 /// One copy, and the users who get it.

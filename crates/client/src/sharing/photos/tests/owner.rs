@@ -7,7 +7,7 @@ use image_cloud_base::id::{ImageId, RequestId, UserId};
 use image_cloud_base::protocol::rights::{ImageRightsAction, UnwrappedAccessTerms, ViewBalance};
 use image_cloud_base::protocol::user::UnixMillis;
 
-use crate::keystore::CatalogEntry;
+use crate::keystore::{CatalogEntry, CopyLocation};
 use crate::sharing::Album;
 use crate::sharing::album_record::AlbumRecord;
 use crate::sharing::allowance::Allowance;
@@ -76,6 +76,8 @@ pub struct Owner {
     fuel: usize,
     /// A command that runs after this many effects of another.
     pub rival: Option<(usize, Action)>,
+    /// Whether commands ask for the location. Every photo has one.
+    pub keeps_location: bool,
 }
 
 fn name(user: UserId) -> String {
@@ -94,6 +96,7 @@ impl Owner {
             offers: BTreeSet::new(),
             fuel: 0,
             rival: None,
+            keeps_location: false,
         }
     }
 
@@ -111,6 +114,11 @@ impl Owner {
             .iter()
             .flat_map(|(image, state)| state.rights.iter().map(|(user, balance)| ((*image, *user), *balance)));
         all.collect()
+    }
+
+    /// Returns who was given which copy, as far as that has not been taken away.
+    pub fn recipients(&self) -> BTreeSet<Holding> {
+        self.record.gifts.iter().filter(|(_, gift)| !gift.is_closed).map(|(holding, _)| *holding).collect()
     }
 
     fn balance(&mut self, (image, user): Holding) -> &mut ViewBalance {
@@ -220,12 +228,16 @@ impl Owner {
             Action::Share { photo, user, number, lifetime, restores } => {
                 let expiry = lifetime.map(|lifetime_ms| Expiry { at: UnixMillis(now.0 + lifetime_ms), lifetime_ms });
                 let inputs = self.input(photo)?;
-                let command = Command::Share { users: &[(user, number)], links: &[], expiry, restores };
+                let keeps_location = self.keeps_location;
+                let command = Command::Share { users: &[(user, number)], links: &[], expiry, restores, keeps_location };
                 self.execute(&command, &inputs, &[user], None)
             }
             Action::Album { photo, user, number } => {
-                let changes =
-                    AlbumChanges { set_recipients: BTreeMap::from([(name(user), number)]), ..self.no_changes() };
+                let changes = AlbumChanges {
+                    set_recipients: BTreeMap::from([(name(user), number)]),
+                    keep_location: Some(self.keeps_location),
+                    ..self.no_changes()
+                };
                 let mut inputs = self.input(photo)?;
                 if !plan(&Command::Album(&changes), &inputs, &self.record, &self.observe(&USERS)).to_encrypt.is_empty()
                 {
@@ -284,8 +296,13 @@ impl Owner {
         request: Option<RequestId>,
     ) -> Result<(), Crash> {
         let view = &mut self.observe(users);
-        let Plan { entries, album, repairs, deliveries, changes, known_blocks, .. } =
+        for image in plan(command, inputs, &self.record, view).to_clean.into_keys() {
+            let stand_in = self.stand_in(view, image)?;
+            view.stand_ins.insert(image, Some(stand_in));
+        }
+        let Plan { to_clean, entries, album, repairs, deliveries, changes, known_blocks, .. } =
             plan(command, inputs, &self.record, view);
+        assert!(to_clean.is_empty());
         self.log(entries)?;
         if let Some(album) = album {
             self.tick()?;
@@ -311,6 +328,20 @@ impl Owner {
         Ok(())
     }
 
+    fn stand_in(&mut self, view: &mut World, image: ImageId) -> Result<ImageId, Crash> {
+        let entry = view.catalog.get(image).unwrap().clone();
+        let expiry = |image: ImageId| self.ledger[&image].own_expiry();
+        let is_usable = |copy: &ImageId| {
+            let is_at_hand = self.world.files.contains_key(copy) && view.can_open(*copy);
+            is_at_hand && view.catalog.is_cleaned(*copy) && expiry(*copy) == expiry(image)
+        };
+        if let Some(existing) = view.catalog.copies(&entry.contents()).find(is_usable) {
+            return Ok(existing);
+        }
+        let input = Input::of_copy(view.catalog.label(image), &entry);
+        self.encrypt(view, &input, expiry(image), None)
+    }
+
     fn encrypt(
         &mut self,
         view: &mut World,
@@ -333,6 +364,7 @@ impl Owner {
             name: input.name.clone(),
             file: Some(file.clone()),
             original: Some(input.contents.clone()),
+            location: (!self.keeps_location).then_some(CopyLocation::Removed),
             ..CatalogEntry::unknown(image)
         };
         self.tick()?;

@@ -59,7 +59,7 @@ export const UNLIMITED_VIEWS = 1_000_000;
  * @property {string | null} previewPath
  *
  * @typedef {{ userName: string, maxImageBytes: number, items: InboxItem[] }} Inbox
- * @typedef {{ file: string, already_encrypted: boolean, is_offered: boolean, warnings: string[] }} SharedImage
+ * @typedef {{ file: string, already_encrypted: boolean, location_removed: boolean, is_offered: boolean, warnings: string[] }} SharedImage
  * @typedef {{ url: string, image_count: number, warnings: string[], failures: { name: string, error: string }[] }} CreatedLink
  */
 
@@ -185,8 +185,9 @@ export const downloadOffer = (number) => post('fetch', { number });
 /** @type {(number: number) => Promise<number>} */
 export const getDownloadedBytes = (number) => get('fetch', { number });
 
-/** @type {(file: File, quotas: string, preview?: string) => Promise<SharedImage>} */
-export const encryptAndOffer = (file, quotas, preview) => post('lock', { name: file.name, to: quotas, preview }, { body: file });
+/** @type {(file: File, quotas: string, preview: string | undefined, keepLocation: boolean) => Promise<SharedImage>} */
+export const encryptAndOffer = (file, quotas, preview, keepLocation) =>
+  post('lock', { name: file.name, to: quotas, preview, keep_location: String(keepLocation) }, { body: file });
 
 /** @type {(source: File | OwnedPhoto) => Promise<number>} Resolves to a number for `createLink`. */
 export const stageLinkImage = (source) =>

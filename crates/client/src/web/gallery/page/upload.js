@@ -7,7 +7,7 @@ import { openLinkDialog } from './link_dialog.js';
 import { inbox, refreshAll } from './store.js';
 import { BatchReport, listNames, plural } from './text.js';
 
-/** @typedef {{ recipients: string[], views: string, preview?: string }} Terms */
+/** @typedef {{ recipients: string[], views: string, preview?: string, keepLocation: boolean }} Terms */
 
 const dialog = /** @type {HTMLDialogElement} */ (byId('upload-dialog'));
 
@@ -19,6 +19,7 @@ function openUploadDialog(files) {
   const recipients = element('input', { placeholder: 'bob, carol', autocapitalize: 'none', autocomplete: 'off', spellcheck: 'false' });
   const views = element('input', { type: 'number', min: 1, max: UNLIMITED_VIEWS, value: 1, required: true });
   const preview = previewSelect('blurred');
+  const keepLocation = element('input', { type: 'checkbox' });
   const [title, names] = [element('h2', { id: 'upload-title' }), element('p', { class: 'soft' })];
   const showFiles = () => {
     title.textContent = `Add ${plural(files.length, 'photo')}`;
@@ -31,6 +32,7 @@ function openUploadDialog(files) {
       recipients: recipients.value.split(/[,;]/).map((name) => name.trim()).filter(Boolean),
       views: views.value,
       preview: preview.value || undefined,
+      keepLocation: keepLocation.checked,
     };
     const isWanted = () => dialog.open && form.isConnected;
     const { summary, report, failed } = await encryptFiles(files, terms, isWanted);
@@ -55,6 +57,7 @@ function openUploadDialog(files) {
     names,
     field('Recipients (registered users, optional)', recipients),
     element('div', { class: 'fields' }, field('Views per photo', views), field('Preview', preview)),
+    element('label', { class: 'check' }, keepLocation, 'Let these recipients see where the photos were taken'),
     statusArea(),
     buttonRow(submit, actionButton('Create link', createLink), actionButton('Cancel', () => dialog.close())));
   showFiles();
@@ -68,7 +71,7 @@ function openUploadDialog(files) {
  * @param {Terms} terms
  * @param {() => boolean} isWanted False once the user has closed the dialog, which skips the remaining files.
  */
-async function encryptFiles(files, { recipients, views, preview }, isWanted) {
+async function encryptFiles(files, { recipients, views, preview, keepLocation }, isWanted) {
   // As on the command line, `bob=3` sets one recipient's quota.
   const quotas = recipients.map((recipient) => (recipient.includes('=') ? recipient : `${recipient}=${views}`)).join(',');
   const maxBytes = inbox.value?.maxImageBytes ?? Infinity;
@@ -80,7 +83,7 @@ async function encryptFiles(files, { recipients, views, preview }, isWanted) {
     notify(`Encrypting ${file.name}${files.length > 1 ? ` (${index + 1} of ${files.length})` : ''}…`, 'busy');
     try {
       if (file.size > maxBytes) throw new Error(`the file is ${mebibytes(file.size)}, but the limit is ${mebibytes(maxBytes)}`);
-      const result = await encryptAndOffer(file, quotas, preview);
+      const result = await encryptAndOffer(file, quotas, preview, keepLocation);
       encrypted.push({ name: file.name, ...result });
       report.addWarnings(result.warnings);
     } catch (error) {
@@ -94,7 +97,9 @@ async function encryptFiles(files, { recipients, views, preview }, isWanted) {
   const subject = encrypted.length === 1
     ? `${first.name} was ${first.already_encrypted ? 'already ' : ''}encrypted as ${first.file}`
     : `${encrypted.length} photos were encrypted`;
-  return { summary: first ? `${subject}${offered}.` : '', report, failed };
+  const cleaned = encrypted.filter((result) => result.location_removed).length;
+  const locations = cleaned ? ` The location was removed from ${plural(cleaned, 'photo')}.` : '';
+  return { summary: first ? `${subject}${offered}.${locations}` : '', report, failed };
 }
 
 export function startUploads() {
