@@ -197,6 +197,9 @@ impl<'a> Photos<'a> {
             if let Some(image) = step.depends_on() {
                 self.observe_copy(image).await?;
             }
+            if matches!(step, Step::Yield { .. }) {
+                self.state.lock().log.refresh()?;
+            }
             let is_required = matches!(step, Step::Act { is_optional: false, .. });
             for effect in self.read(|record, world| step.effects(record, world)) {
                 match effect {

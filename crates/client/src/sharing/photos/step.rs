@@ -30,6 +30,11 @@ pub enum Step {
         to: Holding,
     },
     FinishMove(Holding),
+    /// Takes back what the earlier steps gave, as far as [`yield_to_new_blocks`] requires. The log is read again first.
+    Yield {
+        holding: Holding,
+        known_blocks: usize,
+    },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,7 +58,7 @@ impl Step {
             | Step::Act { image, is_optional: true, .. }
             | Step::StartMove { from: image, .. }
             | Step::FinishMove((image, _)) => Some(*image),
-            Step::Log(_) | Step::Act { is_optional: false, .. } => None,
+            Step::Log(_) | Step::Act { is_optional: false, .. } | Step::Yield { .. } => None,
         }
     }
 
@@ -73,6 +78,10 @@ impl Step {
             Step::StartMove { from, to } => vec![Effect::Log(Entry::Move(start_move(world, from, to)))],
             Step::FinishMove(to) => {
                 record.unfinished_moves.get(&to).map_or_else(Vec::new, |movement| finish_move(world, movement))
+            }
+            Step::Yield { holding: (image, holder), known_blocks } => {
+                let steps = yield_to_new_blocks(record, world, known_blocks, holder, &[image]);
+                steps.iter().flat_map(|step| step.effects(record, world)).collect()
             }
         }
     }

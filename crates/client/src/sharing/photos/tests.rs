@@ -381,6 +381,24 @@ fn every_history_keeps_the_three_promises() {
 }
 
 #[test]
+fn revocation_wins_over_the_repair_of_an_interrupted_move() {
+    let user = USERS[0];
+    let share = |photo| Action::Share { photo, user, number: 2, lifetime: None, restores: false };
+    for (fuel, delay) in (0..10).flat_map(|fuel| (0..6).map(move |delay| (fuel, delay))) {
+        let mut history = History::new(0);
+        history.edit(0);
+        let _ = history.owner.run(share(0), [0; 16], fuel);
+        history.owner.rival = Some((delay, Action::Revoke { photo: 0, user }));
+        history.owner.run(share(2), [0; 16], usize::MAX).unwrap();
+        if history.owner.rival.is_none() {
+            history.expect_closed(0, user);
+            history.steps.push(format!("crash after {fuel}, revocation after {delay}"));
+            history.assert_promises();
+        }
+    }
+}
+
+#[test]
 fn quota_outlasts_an_interrupted_change_of_the_number() {
     let share = |number| Action::Share { photo: 0, user: USERS[0], number, lifetime: None, restores: false };
     for fuel in 0..6 {

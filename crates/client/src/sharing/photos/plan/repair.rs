@@ -53,6 +53,10 @@ impl Planner<'_> {
                 steps.push(Step::FinishMove(holding));
             }
         }
+        let may_give = steps.iter().any(|step| matches!(step, Step::SetViews(..) | Step::FinishMove(_)));
+        if may_give {
+            steps.push(Step::Yield { holding, known_blocks: self.plan.known_blocks });
+        }
         steps
     }
 }

@@ -118,7 +118,9 @@ impl Owner {
 
     /// Returns who was given which copy, as far as that has not been taken away.
     pub fn recipients(&self) -> BTreeSet<Holding> {
-        self.record.gifts.iter().filter(|(_, gift)| !gift.is_closed).map(|(holding, _)| *holding).collect()
+        let recorded = self.record.gifts.iter().filter(|(_, gift)| !gift.is_closed).map(|(holding, _)| *holding);
+        let unrecorded = self.balances().into_keys().filter(|holding| self.views(*holding) > 0);
+        recorded.chain(unrecorded).collect()
     }
 
     fn balance(&mut self, (image, user): Holding) -> &mut ViewBalance {
