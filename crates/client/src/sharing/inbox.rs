@@ -55,7 +55,12 @@ impl UserSession {
         }
         let key = BlobKey::derive(self.signer().secret(), &file_hash(file));
         // The blob is the file, encrypted a second time with the blob key, followed by the encrypted metadata.
-        let content = [key.seal(file.bytes.to_vec()), metadata.seal(&key)].concat();
+        let sealed_metadata = metadata.seal(&key);
+        // With room for both, the file is copied only once.
+        let mut content = Vec::with_capacity(file.bytes.len() + BlobKey::TAG_BYTES as usize + sealed_metadata.len());
+        content.extend_from_slice(&file.bytes);
+        let mut content = key.seal(content);
+        content.extend(sealed_metadata);
         let blob_ref = self.cluster.upload_blob(self.signer(), content.into()).await?;
         Ok(Some(UploadedBlob { blob_ref, key }))
     }
