@@ -70,7 +70,8 @@ async fn encrypted_file_is_sent_as_it_is_only_if_the_owner_names_it() {
     for original in ["trip/a.png", "trip/b.png"] {
         fs::remove_file(fixture.path(original)).unwrap();
     }
-    alice(&fixture, "share @trip/locked_a.png --to bob=3").await;
+    let output = alice(&fixture, "share @trip/locked_a.png @trip/locked_b.png --to bob=3").await;
+    assert!(output.contains("locked_a.png with the location") && !output.contains("b.png with the"), "{output}");
     for _ in 0..2 {
         alice(&fixture, "share @trip --to bob=3,carol=3").await;
     }
@@ -78,6 +79,12 @@ async fn encrypted_file_is_sent_as_it_is_only_if_the_owner_names_it() {
     assert!(sees_location(&fixture, "bob", "locked_a.png").await);
     assert!(!sees_location(&fixture, "carol", cleaned).await);
     fixture.run_expecting(5, "view @trip/locked_a.png -o @denied.png --user carol").await;
+
+    fixture.run_ok("register dave").await;
+    alice(&fixture, "grant @trip dave --views 1").await;
+    assert!(!sees_location(&fixture, "dave", cleaned).await);
+    alice(&fixture, "share @trip --to carol=3 --keep-location").await;
+    assert!(sees_location(&fixture, "carol", "locked_a.png").await);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -40,8 +40,12 @@ pub fn scan_with_prefix(data: &[u8], findings: &mut Findings) {
 }
 
 pub fn scan(data: &[u8], findings: &mut Findings) {
-    if let Some(tiff) = Tiff::new(data) {
-        scan_directories(&tiff, findings);
+    let Some(tiff) = Tiff::new(data) else { return };
+    let directories = scan_directories(&tiff, tiff.first_directory_offset(), findings);
+    // If the header is damaged, the first directory is usually still right after it.
+    if directories.iter().all(Vec::is_empty) {
+        scan_directories(&tiff, Some(2 * tiff.word_bytes), findings);
+        findings.zero(0..data.len());
     }
 }
 
@@ -49,7 +53,7 @@ pub fn scan(data: &[u8], findings: &mut Findings) {
 pub fn scan_image_file(file: &[u8], findings: &mut Findings) {
     let Some(tiff) = Tiff::new(file) else { return };
     let mut pixels = Vec::new();
-    for entries in scan_directories(&tiff, findings) {
+    for entries in scan_directories(&tiff, tiff.first_directory_offset(), findings) {
         let values = |tag| tiff.integers(*entries.iter().find(|entry| entry.tag == tag)?);
         for (offsets_tag, lengths_tag) in PIXELS {
             let Some((offsets, lengths)) = values(offsets_tag).zip(values(lengths_tag)) else { continue };
@@ -65,9 +69,9 @@ pub fn scan_image_file(file: &[u8], findings: &mut Findings) {
 }
 
 /// Returns the entries of each directory.
-fn scan_directories(tiff: &Tiff<'_>, findings: &mut Findings) -> Vec<Vec<Entry>> {
+fn scan_directories(tiff: &Tiff<'_>, first: Option<usize>, findings: &mut Findings) -> Vec<Vec<Entry>> {
     let mut directories = Vec::new();
-    let mut unvisited = Vec::from_iter(tiff.first_directory_offset());
+    let mut unvisited = Vec::from_iter(first);
     // An offset of 0 ends a chain of directories.
     let mut visited = BTreeSet::from([0]);
     while let Some(offset) = unvisited.pop() {

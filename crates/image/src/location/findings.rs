@@ -37,7 +37,11 @@ impl Findings {
 
     /// Whether the scan has found a location, or could not rule one out.
     pub fn may_have_location(&self) -> bool {
-        self.has_location || self.work_left.is_none()
+        self.has_location || self.has_given_up()
+    }
+
+    pub fn has_given_up(&self) -> bool {
+        self.work_left.is_none()
     }
 
     pub fn note_location(&mut self) {

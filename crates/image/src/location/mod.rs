@@ -54,6 +54,9 @@ pub fn remove_location(file: &[u8]) -> Result<Option<Vec<u8>>, LocationError> {
     if !findings.may_have_location() {
         return Ok(None);
     }
+    if findings.has_given_up() {
+        return Err(LocationError { format });
+    }
     let cleaned = findings.apply(file);
     if scan(&cleaned, format).may_have_location() {
         return Err(LocationError { format });

@@ -249,6 +249,7 @@ fn block_that_cannot_be_patched_is_erased() {
         jpeg_with(0xe1, &[b"http://ns.adobe.com/xmp/extension/\0", &[0; 40], &xmp[..xmp.len() - 25]]),
         jpeg_with(0xe1, &[b"FLIR\0\x01\0\0", &thermal, LOCATION]),
         jpeg_with(0xeb, &[b"JP exif:GPSLatitude", LOCATION]),
+        jpeg_with(0xe1, &[b"Exif\0\0II*\0\0\xff\xff\x7f", &exif(LOCATION)[8..]]),
         png_with(b"caBX", &[&credentials]),
         webp_with(b"C2PA", &credentials),
         jpeg_xl_with(b"jumb", &[&credentials]),

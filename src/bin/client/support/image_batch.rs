@@ -281,8 +281,8 @@ const fn skip_explanation(reason: SkipReason) -> &'static str {
         SkipReason::Unsupported => "not a readable image (videos are not supported)",
         SkipReason::Unreadable => "cannot be read; hint: check its permissions, or specify it by name for details",
         SkipReason::Sealed => {
-            "already encrypted; hint: specify encrypted files by name to share them, or open them with `client view` \
-             or `client decrypt`"
+            "already encrypted; hint: specify encrypted files by name to share them as they are, or open them with \
+             `client view` or `client decrypt`"
         }
         SkipReason::Labeled => "labeled, not encrypted",
         SkipReason::NotSealed => "not encrypted, or changed since it was encrypted",

@@ -17,7 +17,7 @@ use crate::sharing::photos::entry::{Contents, Entry};
 use crate::sharing::photos::plan::{Cleaning, GiftUpdate, Plan};
 use crate::sharing::photos::step::Step;
 use crate::sharing::photos::world::CopyState;
-use crate::sharing::{SealedImageFile, ShareOptions};
+use crate::sharing::{SealedImageFile, ShareOptions, SharingError};
 
 /// What a new copy holds.
 struct Payload {
@@ -37,6 +37,7 @@ impl SharedImage {
             file_bytes: file.bytes.len(),
             encryption: None,
             is_location_removed: false,
+            reveals_location: false,
             offers: Vec::new(),
             expires: None,
             is_stored: false,
@@ -74,6 +75,20 @@ impl Execution<'_> {
         self.encrypt_payload(source, payload, expires, gifts, until).await
     }
 
+    /// Returns whether a copy has a location. If that is unknown, decrypts the copy to find out.
+    pub(super) async fn has_location(&self, file: &SealedImageFile) -> Result<bool, SharingError> {
+        let photos = self.photos;
+        let entry = photos.entry_or(file.to_catalog_entry(photos.name(file.image), None));
+        if let Some(location) = entry.location {
+            return Ok(location == CopyLocation::Present);
+        }
+        let original = photos.session.open_as_owner(file).await?;
+        let has_location = blocking(move || remove_location(&original) != Ok(None)).await;
+        let location = if has_location { CopyLocation::Present } else { CopyLocation::Absent };
+        photos.record_copy(CatalogEntry { location: Some(location), ..entry })?;
+        Ok(has_location)
+    }
+
     /// Gives the world a stand-in for each copy in the plan's `to_clean`, or else the fact that there is none.
     pub async fn make_stand_ins(&self, plan: &Plan) -> Result<(), ShareError> {
         let copies: Vec<(ImageId, Cleaning)> = plan.to_clean.clone().into_iter().collect();
@@ -95,14 +110,12 @@ impl Execution<'_> {
             return Ok(existing);
         }
         let (file, path) = self.read_copy(image).await?;
-        let entry = photos.entry_or(file.to_catalog_entry(photos.name(image), None));
-        let original = photos.session.open_as_owner(&file).await?;
-        let payload = clean(original.into(), entry.contents()).await?;
-        if payload.location == Some(CopyLocation::Absent) {
-            photos.record_copy(CatalogEntry { location: payload.location, ..entry })?;
+        if !self.has_location(&file).await? {
             return Ok(image);
         }
-        photos.record_copy(CatalogEntry { location: Some(CopyLocation::Present), ..entry.clone() })?;
+        let entry = photos.entry_or(CatalogEntry::unknown(image));
+        let original = photos.session.open_as_owner(&file).await?;
+        let payload = clean(original.into(), entry.contents()).await?;
 
         let directory = path.parent().unwrap_or(Path::new(""));
         let source =

@@ -30,6 +30,10 @@ impl Execution<'_> {
         for gift in &delivery.gifts {
             self.photos.yield_to_new_blocks(known_blocks, gift.gave.holder, &[image]).await?;
         }
+        if !report.offers.is_empty() && !self.sharer.request.keep_location {
+            // The offers are made, so a copy that cannot be examined is only reported as one with a location.
+            report.reveals_location = self.has_location(&file).await.unwrap_or(true);
+        }
         self.photos.read(|_, world| {
             report.is_location_removed = world.catalog.is_cleaned(image);
             report.expires = world.state(image).and_then(|state| state.expires);

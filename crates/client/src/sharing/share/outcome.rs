@@ -49,6 +49,8 @@ pub struct SharedImage {
     pub encryption: Option<(usize, Duration)>,
     /// Whether the encrypted file lacks the original's location, and so is not an exact copy.
     pub is_location_removed: bool,
+    /// Whether the users get a location that the request did not ask for: they had this copy, or you named its file.
+    pub reveals_location: bool,
     pub offers: Vec<SentOffer>,
     pub expires: Option<UnixMillis>,
     /// Whether recipients can fetch the image while this machine is offline.

@@ -155,6 +155,13 @@ pub async fn run(
     let editing = printer.runner.with_interrupt_summary(editing);
     let outcome = with_transfers(&batch.runner.bar, &session.cluster, editing).await?;
 
+    if !reporter.is_json && edit.add.is_empty() {
+        match keep_location {
+            Some(true) => notify("to send the locations that were already removed, add those originals again"),
+            Some(false) => notify("recipients keep the copies that they have; to replace those, --remove and add them"),
+            None => {}
+        }
+    }
     finish_edit(printer, outcome, batch.inputs.images.len(), &name, repair, reporter)
 }
 

@@ -51,7 +51,7 @@ Examples:
   client share *.jpg --to bob=3,carol=1 --user alice
   client share holiday.jpg --link Grandma=3 --expires 5d
 
-Removes each image's location, encrypts it on this machine, saves it next to the original as locked_NAME.png, and offers it for 30 days. \
+Removes each original's location, encrypts it on this machine, saves it next to the original as locked_NAME.png, and offers it for 30 days. \
 The cluster stores a copy that only the recipients can open, so this machine can be offline when they fetch it. A \
 repeat adds no views, and after an edit, the remaining views move to the new version. A photo that you took away from \
 a recipient is withheld.")]

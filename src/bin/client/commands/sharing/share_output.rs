@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use image_cloud_base::units::format::pluralize;
+use image_cloud_base::units::format::{list_names, pluralize};
 use image_cloud_client::Cluster;
 use image_cloud_client::sharing::output_file::OutputDestination;
 use image_cloud_client::sharing::{
@@ -96,14 +96,8 @@ impl<'a> SharePrinter<'a> {
 
     /// Prints the summary, and fails if anything failed. `input_count` is the number of images given.
     pub fn finish(self, outcome: ShareOutcome, input_count: usize) -> Result<(), CommandError> {
-        let cleaned_count = outcome.removed_location_count();
-        if cleaned_count > 0 && !self.reporter.is_json {
-            let images = pluralize(cleaned_count as u64, "image", "images");
-            let text = format!(
-                "removed the location from the encrypted copy of {images}; to send it, pass the originals with \
-                 --keep-location"
-            );
-            self.runner.bar.suspend(|| notify(text));
+        if !self.reporter.is_json {
+            self.runner.bar.suspend(|| describe_locations(&outcome));
         }
         let mut image_errors = Vec::new();
         let mut general_errors = Vec::new();
@@ -148,7 +142,7 @@ impl<'a> SharePrinter<'a> {
             "input": input, "output": output, "output_bytes": shared.file_bytes, "image": shared.image,
             "already_encrypted": shared.encryption.is_none(), "owner": self.owner, "recipients": recipients,
             "offers": offers, "stored_in_cluster": shared.is_stored, "expires_unix_ms": shared.expires,
-            "album": self.album, "location_removed": shared.is_location_removed
+            "album": self.album, "location_removed": shared.is_location_removed, "reveals_location": shared.reveals_location
         });
         let report = Report::new("shared", fields).printed_warnings(shared.warnings.iter().map(ToString::to_string));
         let report = match shared.encryption {
@@ -220,6 +214,26 @@ impl<'a> SharePrinter<'a> {
             _ => Report::new("album_deleted", json!({}))
                 .message(format!("deleted album {album}; its image files were not removed")),
         }
+    }
+}
+
+fn describe_locations(outcome: &ShareOutcome) {
+    let cleaned_count = outcome.removed_location_count();
+    if cleaned_count > 0 {
+        let images = pluralize(cleaned_count as u64, "image", "images");
+        notify(format!(
+            "removed the location from the encrypted copy of {images}; to send it, pass the originals with \
+             --keep-location"
+        ));
+    }
+    let revealing = outcome.images.iter().filter(|image| image.reveals_location);
+    let inputs: Vec<String> = revealing.map(|image| image.input.clone()).collect();
+    if !inputs.is_empty() {
+        warn(format!(
+            "offered {} with the location, because the recipient had that copy or you named its encrypted file; hint: \
+             to replace it, revoke it and share it again with --restore",
+            list_names(&inputs)
+        ));
     }
 }
 

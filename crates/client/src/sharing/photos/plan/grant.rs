@@ -127,10 +127,12 @@ impl Planner<'_> {
         let mut served: BTreeSet<_> =
             selected.keys().map(|image| (photo_of(*image), world.catalog.name(*image))).collect();
         let mut served_photos: BTreeSet<_> = selected.keys().copied().map(photo_of).collect();
-        // Encrypted inputs come before originals, and newer versions before older ones.
+        // Encrypted inputs come before originals, newer versions before older ones, and cleaned copies before others.
         let mut order: Vec<usize> = (0..inputs.len()).collect();
         order.sort_by_cached_key(|index| {
-            (inputs[*index].encrypted.is_none(), std::cmp::Reverse(self.record.rank(&inputs[*index].contents)))
+            let input = &inputs[*index];
+            let is_cleaned = input.encrypted.is_some_and(|image| world.catalog.is_cleaned(image));
+            (input.encrypted.is_none(), std::cmp::Reverse(self.record.rank(&input.contents)), !is_cleaned)
         });
         let mut old_copies = Vec::new();
         for index in order {

@@ -127,10 +127,15 @@ impl Planner<'_> {
                 first_files.extend(wish.path.clone().map(|path| (photo, path)));
                 GiftKey::Balance(photo)
             };
-            // Of several inputs for one gift, the newest version gets it, then the user's copy, then the first file.
-            let is_current = input.is_in_folder && input.encrypted.is_some() && input.encrypted == wish.current;
+            // Of several inputs for one gift, the newest version gets it, then a folder's best copy, then the first file.
+            let merit = |input: &Input| {
+                let copy = input.encrypted.filter(|_| input.is_in_folder);
+                (!copy.is_some_and(|copy| self.lacks_location(copy)), copy.is_some() && copy == wish.current)
+            };
             match wishes.get(&key) {
-                Some((chosen, earlier, _)) if earlier.contents == wish.contents && !is_current => {
+                Some((chosen, earlier, _))
+                    if earlier.contents == wish.contents && merit(input) <= merit(&inputs[*chosen]) =>
+                {
                     _ = duplicates.insert(index, *chosen);
                 }
                 _ => duplicates.extend(wishes.insert(key, (index, wish, until)).map(|(older, ..)| (older, index))),
