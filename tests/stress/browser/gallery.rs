@@ -255,6 +255,7 @@ async fn notifications_are_concise_and_actionable(browser: &WebDriverBrowser, fi
 }
 
 async fn location_is_sent_only_with_the_checkbox(browser: &WebDriverBrowser, fixture: &SharingFixture) {
+    fs::create_dir(fixture.path("places")).unwrap();
     let gallery = serve_gallery(fixture, "bob", "places").await;
     for (seed, name, keeps_location) in [(70, "home", false), (71, "park", true)] {
         let original = [&test_png(seed)[..], b"<rdf:RDF><photoshop:City>Oslo</photoshop:City></rdf:RDF>"].concat();
