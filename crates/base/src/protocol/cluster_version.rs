@@ -13,8 +13,8 @@
 //! Nodes serve only from [`ClusterVersion::OLDEST`]. The versions before it exist only in stored data, which a leader
 //! raises by itself.
 //!
-//! A release without such additions needs no new version. Versions 7 to 13 are frozen (`tests/levels/`), so the next
-//! addition needs version 14. Gate each addition on a constant of its own below, never on `NEWEST`, which moves.
+//! A release without such additions needs no new version. Versions 7 to 13 are frozen (`tests/levels/`), and version 14
+//! is open. Gate each addition on a constant of its own below, never on `NEWEST`, which moves.
 
 use std::fmt;
 
@@ -28,7 +28,7 @@ use utoipa::ToSchema;
 pub struct ClusterVersion(pub u16);
 
 /// The first release of each cluster version, oldest first.
-const RELEASES: [(ClusterVersion, &str); 7] = [
+const RELEASES: [(ClusterVersion, &str); 8] = [
     (ClusterVersion(7), "0.1.0"),
     (ClusterVersion(8), "0.2.0"),
     (ClusterVersion(9), "0.3.0"),
@@ -36,6 +36,7 @@ const RELEASES: [(ClusterVersion, &str); 7] = [
     (ClusterVersion(11), "0.5.0"),
     (ClusterVersion(12), "0.6.0"),
     (ClusterVersion(13), "0.7.0"),
+    (ClusterVersion(14), "0.9.0"),
 ];
 
 impl ClusterVersion {
@@ -45,7 +46,7 @@ impl ClusterVersion {
     /// its version first.
     pub const OLDEST: ClusterVersion = ClusterVersion(13);
     /// The newest version that this binary supports.
-    pub const NEWEST: ClusterVersion = ClusterVersion(13);
+    pub const NEWEST: ClusterVersion = ClusterVersion(14);
 
     // Stored logs and snapshots begin below `OLDEST`, so replaying them needs the rules of the older versions.
 
