@@ -21,6 +21,7 @@ mod locations;
 mod node_states;
 mod observability;
 mod openapi;
+mod other_user;
 mod output;
 mod permission_scope;
 mod photos;

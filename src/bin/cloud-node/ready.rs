@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use futures::future::join_all;
-use image_cloud_base::cli::{print_warning, split_hints};
+use image_cloud_base::cli::{print_error, print_warning, split_hints};
 use image_cloud_base::diagnostic;
 use image_cloud_base::exit_code;
 use image_cloud_base::id::NodeId;
@@ -22,7 +22,7 @@ use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::node_runner::control_socket::{self, RunnerControlRequest};
 use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster};
 use image_cloud_client::observe::{ClusterOverview, describe_blob_progress};
-use image_cloud_client::selection::{ClusterOptions, OtherUser};
+use image_cloud_client::selection::{ClusterOptions, OWN_CLUSTER_ADVICE, OtherUser};
 use image_cloud_client::{ClientError, Cluster, NodeRequestError};
 use tokio::time::{sleep, timeout};
 
@@ -137,7 +137,8 @@ pub fn ready(arguments: &ReadinessCheckArguments) -> Result<u8, NodeRunnerError>
     };
     let options = ClusterOptions { config: arguments.paths.config.clone(), ..ClusterOptions::default() };
     if let Some(other_user) = OtherUser::find(&options, config) {
-        print_warning(other_user.warning());
+        print_error(format!("{other_user}; hint: {OWN_CLUSTER_ADVICE}"));
+        return Ok(exit_code::USAGE);
     }
     let (cluster, runtime) = cluster_with_runtime(&selected)?;
     runtime.block_on(async {

@@ -4,7 +4,7 @@
 //! 2. The nodes in this directory's configuration, if they are on other computers.
 //! 3. The cluster that was most recently started in this directory, or joined with a join code.
 //! 4. The cluster that was joined with an invitation. Among invitations that share addresses, the latest join wins.
-//! 5. The configured nodes on this computer.
+//! 5. The configured nodes on this computer, unless another user runs them.
 //!
 //! Starting or joining a cluster leaves a *record* of its addresses and CA on this computer. A start or join code also
 //! leaves the admin token, so this computer *administers* that cluster. An invitation does not.
@@ -32,7 +32,7 @@ use image_cloud_base::protocol::membership::MAX_MEMBERS;
 use image_cloud_base::verbose;
 use rustls::pki_types::CertificateDer;
 
-pub use self::other_user::OtherUser;
+pub use self::other_user::{OWN_CLUSTER_ADVICE, OtherUser};
 use crate::api::{credentials_directory, detect_scheme, is_reachable};
 use crate::keystore::{KeyStore, query_identity, require_single_cluster};
 use crate::node_runner::{NodeRunnerError, SelectedCluster};
@@ -93,6 +93,8 @@ pub enum SelectionError {
     ForeignCa { id: String, ca: PathBuf },
     #[error("{0} addresses exceed the limit of {MAX_ADDRESSES}; hint: pass only one cluster's addresses with --nodes")]
     TooManyAddresses(usize),
+    #[error("{0}; hint: {OWN_CLUSTER_ADVICE}; hint: to use that user's cluster, pass --nodes {address}", address = .0.address)]
+    OtherUser(OtherUser),
 }
 
 fn unknown_id_hint(choices: &[String]) -> String {
@@ -129,8 +131,6 @@ pub struct Selection {
     pub secrets: Option<PathBuf>,
     /// Says which cluster this is, if there was a choice.
     pub note: Option<String>,
-    /// Set if the command should warn that the nodes are another user's.
-    pub other_user: Option<OtherUser>,
     /// The other clusters that the user may have meant.
     others: Vec<KnownCluster>,
 }
@@ -178,7 +178,8 @@ impl ClusterOptions {
     /// joined cluster.
     ///
     /// # Errors
-    /// Fails if an option or a record is invalid, or if the options and records do not identify one cluster.
+    /// Fails if an option or a record is invalid, if the options and records do not identify one cluster, or if
+    /// the default addresses are another user's.
     pub fn select(&self) -> Result<Selection, SelectionError> {
         let specified_nodes = self.parse_specified_nodes()?;
         let local_setup = match self.load_local() {
@@ -203,6 +204,11 @@ impl ClusterOptions {
         } else {
             self.choose_default(local)?
         };
+        if cluster.is_local()
+            && let Some(other_user) = OtherUser::find(self, config)
+        {
+            return Err(SelectionError::OtherUser(other_user));
+        }
         self.remove_foreign_cas(&mut cluster)?;
 
         let mut credentials = self.credentials(config, &cluster)?;
@@ -224,8 +230,7 @@ impl ClusterOptions {
         } else {
             Some(format!("using {description}, at {} (ID {})", cluster.address(), cluster.short_id()))
         };
-        let other_user = if cluster.is_local() { OtherUser::find(self, config) } else { None };
-        Ok(Selection { nodes: cluster.nodes, credentials, secrets: cluster.secrets, note, other_user, others })
+        Ok(Selection { nodes: cluster.nodes, credentials, secrets: cluster.secrets, note, others })
     }
 
     /// Finds out whether the specified nodes use HTTP or HTTPS, unless the user has said so.

@@ -1,8 +1,9 @@
 //! Notices that a command is about to use the nodes of another user of this computer.
 //!
 //! On a shared server, everyone's configuration starts with the same loopback ports. If Ann's nodes have them, Ben's
-//! cannot start, and his commands reach her cluster. He may intend that, so they only warn.
+//! cannot start, and his commands would reach her cluster. They fail instead, unless he names that cluster.
 
+use std::fmt;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::ops::RangeInclusive;
 use std::sync::LazyLock;
@@ -20,7 +21,7 @@ const MIN_ORDINARY_USER_ID: u32 = 1000;
 /// From systemd's dynamic service users to `nobody`, which in a container also stands for every user outside it.
 const HIGH_SERVICE_USER_IDS: RangeInclusive<u32> = 61184..=65534;
 
-const OWN_CLUSTER_ADVICE: &str =
+pub const OWN_CLUSTER_ADVICE: &str =
     "to use your own cluster, change to its directory, or run `cloud-node ports` and then `cloud-node up`";
 
 /// Read once per process, because the kernel needs longer to list its sockets than a line of `client shell` takes.
@@ -30,7 +31,7 @@ static LISTENERS: LazyLock<Vec<Listener>> = LazyLock::new(listeners::of_other_us
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OtherUser {
     id: u32,
-    address: SocketAddr,
+    pub(super) address: SocketAddr,
 }
 
 impl OtherUser {
@@ -52,20 +53,11 @@ impl OtherUser {
         }
         None
     }
+}
 
-    pub fn warning(&self) -> String {
-        let OtherUser { id, address } = self;
-        format!("{address} belongs to another user of this computer (UID {id}); hint: {OWN_CLUSTER_ADVICE}")
-    }
-
-    /// Rewrites an error message in which the user's node advises passing its admin token, which is that user's secret.
-    pub fn without_token_hint(&self, message: &str) -> String {
-        match message.split_once("; hint: ") {
-            Some((cause, hint)) if hint.contains("--admin-token-file") => {
-                format!("{cause}; hint: {OWN_CLUSTER_ADVICE}")
-            }
-            _ => message.to_owned(),
-        }
+impl fmt::Display for OtherUser {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{} belongs to another user of this computer (UID {})", self.address, self.id)
     }
 }
 
@@ -140,18 +132,10 @@ mod tests {
     }
 
     #[test]
-    fn only_the_hint_about_the_token_is_replaced() {
-        let ann = OtherUser { id: 1000, address: "127.0.0.1:8001".parse().unwrap() };
-        let message = ann.without_token_hint("no token; hint: pass --admin-token-file /home/ann/admin.token");
-        assert_eq!(message, format!("no token; hint: {OWN_CLUSTER_ADVICE}"));
-        assert_eq!(ann.without_token_hint("no quorum; hint: wait"), "no quorum; hint: wait");
-    }
-
-    #[test]
-    fn warning_names_the_configured_address_and_its_user() {
+    fn message_names_the_configured_address_and_its_user() {
         let listeners = [("0.0.0.0:7000", 1001), ("0.0.0.0:8002", 1002)]
             .map(|(address, user_id)| Listener { address: address.parse().unwrap(), user_id });
-        let warning = OtherUser::among(&listeners, &loopback_addresses(&ClusterConfig::default())).unwrap().warning();
-        assert!(warning.starts_with("127.0.0.1:8002 ") && warning.contains("(UID 1002)"), "{warning}");
+        let message = OtherUser::among(&listeners, &loopback_addresses(&ClusterConfig::default())).unwrap().to_string();
+        assert!(message.starts_with("127.0.0.1:8002 ") && message.contains("(UID 1002)"), "{message}");
     }
 }

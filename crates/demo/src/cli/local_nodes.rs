@@ -3,7 +3,6 @@
 
 use std::path::PathBuf;
 
-use image_cloud_base::cli::print_warning;
 use image_cloud_base::config::secrets::{
     ADMIN_TOKEN_FILE, CA_CERT_FILE, CLUSTER_KEY_FILE, cluster_name_from_ca, read_certificates,
 };
@@ -69,9 +68,6 @@ pub fn complete_attach(spec: &mut RunSpec, from_variables: ClusterOptions) -> Re
         options.select().map_err(|error| SetupError::Usage(error.to_string().replace("--nodes", "--attach")))?;
     if let Some(note) = &selection.note {
         diagnostic!("note: {note}");
-    }
-    if let Some(other_user) = selection.other_user {
-        print_warning(other_user.warning());
     }
     spec.expected_cluster.clone_from(&selection.credentials.cluster);
     let other_cluster_hints = selection.hints();

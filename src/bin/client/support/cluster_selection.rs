@@ -12,7 +12,7 @@ use image_cloud_base::diagnostic;
 use image_cloud_base::terminal::one_line;
 use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::api::follow_members;
-use image_cloud_client::selection::{ClusterOptions, OtherUser, Selection, SelectionError};
+use image_cloud_client::selection::{ClusterOptions, Selection, SelectionError};
 use image_cloud_client::{ClientSettings, Cluster};
 use image_cloud_image::ImageSizeLimits;
 
@@ -69,9 +69,6 @@ pub struct ClusterConnectionArguments {
     /// The hints that name the other clusters, once the command has chosen among several.
     #[arg(skip)]
     pub alternatives: Arc<OnceLock<String>>,
-    /// The user who runs the selected nodes, once the command has warned about them.
-    #[arg(skip)]
-    pub other_user: Arc<OnceLock<OtherUser>>,
 }
 
 impl ClusterConnectionArguments {
@@ -125,12 +122,6 @@ impl ClusterConnectionArguments {
                 diagnostic!("note: {}", one_line(note));
             }
         }
-        if let Some(other_user) = selection.other_user {
-            let is_first_call = self.other_user.set(other_user).is_ok();
-            if is_first_call {
-                warn(other_user.warning());
-            }
-        }
         let Selection { nodes, credentials, .. } = selection;
         let answer_limit = self.limits().max_file_bytes();
         let seed = rand::random();
@@ -172,6 +163,7 @@ impl ClusterConnectionArguments {
             SelectionError::SeveralInvitations(_)
             | SelectionError::SeveralOwners(_)
             | SelectionError::TooManyAddresses(_)
+            | SelectionError::OtherUser(_)
             | SelectionError::ForeignCa { .. }
             | SelectionError::AmbiguousId { .. }
             | SelectionError::UnconfirmedId { .. }
@@ -179,14 +171,9 @@ impl ClusterConnectionArguments {
         })
     }
 
-    /// Makes the hints of `error` point to another cluster, if the selected one is unavailable or is another user's.
-    /// Also fills in the command's image and user.
+    /// Makes the hints of `error` point to another cluster, if the selected one is unavailable. Also fills in the
+    /// command's image and user.
     pub fn complete_hints(&self, mut error: CommandError) -> CommandError {
-        if let Some(other_user) = self.other_user.get() {
-            for message in error.message.iter_mut().chain(&mut error.causes) {
-                *message = other_user.without_token_hint(message);
-            }
-        }
         if let Some(hints) = self.alternatives.get()
             && error.exit == CliExitCode::Unavailable
         {
