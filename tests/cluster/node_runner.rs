@@ -146,20 +146,32 @@ fn printed_commands_replace_an_old_build() {
     assert!(cloud_node(&cluster, "restart all").1.contains("another build"));
 }
 
-#[test]
-fn generated_cluster_names_the_settings_that_it_ignores() {
-    let cluster = TestCluster::configure(2, "");
+#[tokio::test]
+async fn generated_cluster_uses_the_edits_of_both_files() {
+    let cluster = TestCluster::configure(2, "[jobs]\nworkers = 1\n");
     let _guard = ClusterShutdownGuard(&cluster);
-    let stderr_of = |arguments: &str| Program::new("cloud-node", cluster.directory()).words(arguments).run().stderr;
-    assert!(!stderr_of("up --detach -n 1").contains("differs"));
+    let run = |arguments: &str| Program::new("cloud-node", cluster.directory()).words(arguments).run();
+    let edit = |file: &str, old: u32, new: u32| {
+        let path = cluster.directory().join(file);
+        let text = fs::read_to_string(&path).unwrap();
+        fs::write(path, text.replace(&format!("workers = {old}"), &format!("workers = {new}"))).unwrap();
+    };
+    let workers = async || cluster.wait_for_status(1).await.workers;
+    run("up --detach -n 1").expect_success();
     assert!(is_listening(&cluster, 1) && !is_listening(&cluster, 2));
-    let own = cluster.directory().join("cluster.toml");
-    fs::write(&own, fs::read_to_string(&own).unwrap() + "[failures]\nprobability = 0.5\n").unwrap();
-    for arguments in ["up --detach", "restart all --yes --config cluster.toml", "config"] {
-        assert!(stderr_of(arguments).contains("failures.probability"), "{arguments}");
-    }
-    stderr_of("down");
-    assert!(stderr_of("up --detach").contains("failures.probability"));
+
+    edit("cluster.toml", 1, 2);
+    run("restart all --yes --config cluster.toml").expect_success();
+    assert_eq!(workers().await, 2);
+
+    run("down").expect_success();
+    edit("cluster.toml", 2, 3);
+    edit("data/run/cluster.toml", 2, 4);
+    run("up --detach").expect_failure(2, "make jobs.workers the same");
+    edit("cluster.toml", 3, 2);
+    run("up --detach").expect_success();
+    assert_eq!(workers().await, 4);
+    assert!(run("config").stderr.contains("overrides jobs.workers"));
 }
 
 #[tokio::test]

@@ -13,6 +13,7 @@ use image_cloud_client::node_runner::control_socket::{self, RunnerControlRequest
 use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster};
 use tokio::runtime;
 
+use crate::generated_settings::apply_edits;
 use crate::local_cluster::{
     ClusterPathArguments, NodeSelector, RunnerReply, cluster_with_runtime, node_ids, send_to_runner,
 };
@@ -57,6 +58,7 @@ pub fn down(arguments: &StopNodesArguments) -> Result<u8, NodeRunnerError> {
 }
 
 pub fn restart(arguments: &RestartNodesArguments) -> Result<u8, NodeRunnerError> {
+    apply_edits(&arguments.paths)?;
     let nodes = node_ids(&arguments.nodes);
     if !arguments.yes {
         let selected = arguments.paths.select_cluster()?;

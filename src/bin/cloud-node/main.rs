@@ -4,6 +4,7 @@
 
 mod down;
 mod env_args;
+mod generated_settings;
 mod help;
 mod join;
 mod lan;

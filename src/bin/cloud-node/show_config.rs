@@ -8,9 +8,9 @@ use image_cloud_node::admin::NodeError;
 use image_cloud_node::daemon::init_command_logging;
 
 use crate::env_args::ArgsWithEnv;
+use crate::generated_settings::warn_about_overrides;
 use crate::local_cluster::ClusterPathArguments;
 use crate::node_args::NodeArguments;
-use crate::unused_changes::warn_about_settings;
 use crate::{NodeCli, run_node};
 
 #[derive(clap::Args)]
@@ -54,9 +54,7 @@ pub fn render_config(arguments: &ShowConfigArguments, matches: &ArgMatches) -> R
         log::warn!("{warning}");
     }
     let paths = ClusterPathArguments { config: merged.arguments.config, data: merged.arguments.data };
-    if let Ok(selected) = paths.select_cluster() {
-        warn_about_settings(&selected, &paths);
-    }
+    warn_about_overrides(&paths);
     let settings = config.settings()?;
     match arguments.output {
         ConfigFormat::Toml => Ok(config::format_settings(&settings)),

@@ -1,4 +1,4 @@
-//! Warns when the nodes do not use the user's latest build or settings.
+//! Warns when the nodes do not use the user's latest build.
 
 use std::path::Path;
 
@@ -8,34 +8,16 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::terminal::one_line;
 use image_cloud_base::units::format::format_list;
 use image_cloud_client::node_runner::control_socket::{compare_build, with_suspension_warning};
-use image_cloud_client::node_runner::{BuildComparison, SelectedCluster, generated_config, unused_settings_warning};
+use image_cloud_client::node_runner::{BuildComparison, SelectedCluster, generated_config};
 
 use crate::local_cluster::ClusterPathArguments;
 
-/// Warns if `selected` has a generated configuration that differs from the user's.
-pub fn warn_about_settings(selected: &SelectedCluster, paths: &ClusterPathArguments) {
-    let generated = generated_config(selected);
-    if selected.file.as_ref() == Some(&generated)
-        && let Some(warning) = unused_settings_warning(&generated, paths.config.as_deref())
-    {
-        print_warning(warning);
-    }
-}
-
-/// Warns about the settings and builds of an existing runner's `nodes`, or of all its nodes.
+/// Warns about the builds of an existing runner's `nodes`, or of all its nodes.
 pub async fn warn_about_runner(selected: &SelectedCluster, paths: &ClusterPathArguments, nodes: Option<&[NodeId]>) {
     let program = std::env::current_exe().unwrap_or_default();
     let directory = selected.directory();
     let request = compare_build(&directory, &program);
     let mut comparison = with_suspension_warning(&directory, request).await.unwrap_or_default();
-
-    // A runner keeps the generated file, even if this command names another.
-    let mut running = selected.clone();
-    let generated = generated_config(selected);
-    if comparison.node_arguments.iter().any(|argument| *argument == generated) {
-        running.file = Some(generated);
-    }
-    warn_about_settings(&running, paths);
 
     if let Some(nodes) = nodes {
         comparison.outdated.retain(|node| nodes.contains(node));
@@ -46,7 +28,13 @@ pub async fn warn_about_runner(selected: &SelectedCluster, paths: &ClusterPathAr
         nodes => format!("nodes {} still run", format_list(nodes)),
     };
     print_warning(format!("{subject} another build than this command; hint: to start this build, run:"));
-    let paths = ClusterPathArguments { config: paths.config.clone().and(running.file), data: paths.data.clone() };
+
+    // A runner keeps the generated file, even if this command names another.
+    let mut paths = paths.clone();
+    let generated = generated_config(selected);
+    if paths.config.is_some() && comparison.node_arguments.iter().any(|argument| *argument == generated) {
+        paths.config = Some(generated);
+    }
     for arguments in steps_to_this_build(&comparison, selected.config.nodes.len()) {
         diagnostic!("  {}", one_line(command_line(&program, arguments, &paths)));
     }

@@ -7,6 +7,7 @@ use serde::Serialize;
 use toml::{Table, Value};
 
 use super::file::{ClusterConfig, ConfigError};
+use super::setting_origins::DEFAULT_ORIGIN;
 use crate::terminal::one_line;
 
 /// A setting's value and its origin.
@@ -16,6 +17,13 @@ pub struct SettingWithOrigin {
     pub value: Option<Value>,
     /// `default`, a file path, a flag or an environment variable.
     pub origin: String,
+}
+
+impl SettingWithOrigin {
+    /// Returns the value, unless the setting is left at its default.
+    pub fn explicit_value(&self) -> Option<&Value> {
+        if self.origin == DEFAULT_ORIGIN { None } else { self.value.as_ref() }
+    }
 }
 
 /// Settings by key, such as `jobs.workers`. Each node is a single setting, such as `nodes.2`.

@@ -5,6 +5,7 @@
 //! | [`NodeProcesses`], [`CombinedNodeLog`], [`find_free_addresses`] | Child processes, their combined log, and free ports; also used by the demo, tests and benchmarks |
 //! | `restart_policy` | Pure restart policy |
 //! | [`SelectedCluster`] | Selects the cluster for a command |
+//! | [`SettingsMerge`] | Carries the user's edits over to the configuration of `cloud-node up -n` |
 //! | [`NodeRunner`] | Supervises the nodes of `cloud-node up` |
 //! | [`move_ports()`] | Moves the configured nodes to free ports |
 //! | [`LinkAddress`], [`update_caddyfile`] | The public address of share links, and the proxy configuration for it |
@@ -20,6 +21,7 @@ mod combined_log;
 pub mod control_socket;
 mod free_ports;
 mod link_address;
+mod merge_settings;
 mod move_ports;
 mod node_data;
 mod processes;
@@ -36,15 +38,17 @@ pub use builds::BuildComparison;
 pub use caddyfile::{CaddyfileUpdate, caddyfile_path, update_caddyfile};
 pub use free_ports::{find_free_addresses, find_free_addresses_with_offset};
 pub use link_address::LinkAddress;
+pub use merge_settings::SettingsMerge;
 pub use move_ports::{MovePortsError, MovedCluster, move_ports};
 pub(crate) use node_data::has_formed_cluster;
 pub use processes::{NodeProcesses, StdinHandles};
-pub use select_cluster::{SelectedCluster, discard_unused_config, generated_config, unused_settings_warning};
+pub use select_cluster::{SelectedCluster, discard_unused_config, generated_config};
 pub use supervisor::{NodeRunner, NodeRunnerConfig, ProgressSender};
 
 use image_cloud_base::config::ConfigError;
 use image_cloud_base::config::secrets::SecretsError;
 use image_cloud_base::platform;
+use image_cloud_base::units::format::format_list;
 
 use crate::ClientError;
 
@@ -66,6 +70,12 @@ pub enum NodeRunnerError {
         .data.display()
     )]
     FewerNodes { data: PathBuf, known: usize },
+    #[error(
+        "cannot apply the edits of {} to the nodes from `cloud-node up -n`, which read {}; hint: make {} the same in \
+         both files",
+        .own.display(), .generated.display(), format_list(.keys)
+    )]
+    SettingsConflict { own: PathBuf, generated: PathBuf, keys: Vec<String> },
     #[error("system error: {0}")]
     System(#[from] std::io::Error),
 }
@@ -85,6 +95,6 @@ fn ownership_hint(path: &Path, source: &io::Error) -> String {
 impl NodeRunnerError {
     /// Whether the error was caused by the user's input rather than the environment.
     pub const fn is_usage_error(&self) -> bool {
-        matches!(self, NodeRunnerError::Config(_) | NodeRunnerError::FewerNodes { .. })
+        matches!(self, Self::Config(_) | Self::FewerNodes { .. } | Self::SettingsConflict { .. })
     }
 }

@@ -92,7 +92,7 @@ pub fn move_ports(explicit_path: Option<&Path>, data: Option<&Path>) -> Result<M
     }
     let ports = choose_ports(nodes, main_file)?;
 
-    // The file with the user's latest edit must stay the newer one, because `up` compares their times.
+    // The file with the user's latest edit must stay the newer one, because `up` may compare their times.
     files.sort_by_key(|file| fs::metadata(file).and_then(|metadata| metadata.modified()).ok());
     // Check both files before changing either.
     let mut updates = Vec::new();
@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moving_the_ports_keeps_the_warning_about_an_unused_edit() {
+    fn file_with_the_latest_edit_is_written_last() {
         let root = tempfile::tempdir().unwrap();
         let (own, data) = (root.path().join("own.toml"), root.path().join("data"));
         fs::write(&own, "").unwrap();

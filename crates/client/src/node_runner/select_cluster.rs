@@ -3,13 +3,11 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use image_cloud_base::config::node_ports::config_path;
 use image_cloud_base::config::{ClusterConfig, JoinedNode};
 use image_cloud_base::fs::create_directory;
-use image_cloud_base::units::format::format_list;
 
-use super::NodeRunnerError;
 use super::node_data::{has_formed_cluster, is_data_locked};
+use super::{NodeRunnerError, SettingsMerge};
 use crate::NodeAddress;
 
 /// The runner's subdirectory of the data directory.
@@ -39,7 +37,7 @@ impl SelectedCluster {
     }
 
     /// Loads `file`, or the default configuration. `data` overrides the configured data directory.
-    pub(super) fn load_file(file: Option<&Path>, data: Option<&Path>) -> Result<SelectedCluster, NodeRunnerError> {
+    pub fn load_file(file: Option<&Path>, data: Option<&Path>) -> Result<SelectedCluster, NodeRunnerError> {
         let mut config = ClusterConfig::load(file)?;
         if let Some(data) = data {
             config.data = data.to_owned();
@@ -89,6 +87,7 @@ impl SelectedCluster {
         let file_error = |source| NodeRunnerError::File { path: file.clone(), source };
         create_directory(directory).map_err(file_error)?;
         fs::write(&file, text).map_err(file_error)?;
+        SettingsMerge::load(template, &file)?.save_record()?;
         Ok(SelectedCluster { config: ClusterConfig::load(Some(&file))?, file: Some(file) })
     }
 
@@ -119,28 +118,6 @@ impl SelectedCluster {
 /// Returns the path at which `cloud-node up -n` writes its configuration.
 pub fn generated_config(selected: &SelectedCluster) -> PathBuf {
     selected.directory().join(GENERATED_CONFIG_FILE)
-}
-
-/// Returns a warning if the `generated` configuration has other settings than the user's own, apart from the nodes.
-/// If it has the later edit, the differences are intended.
-pub fn unused_settings_warning(generated: &Path, own: Option<&Path>) -> Option<String> {
-    let own = config_path(own);
-    let modified = |path: &Path| fs::metadata(path).and_then(|metadata| metadata.modified()).ok();
-    let settings_of = |path: &Path| ClusterConfig::load(Some(path)).and_then(|config| config.settings()).ok();
-    let applied = settings_of(generated)?;
-    let mut differing = settings_of(own)?;
-    differing.retain(|key, _| !key.starts_with("nodes."));
-    differing.retain(|key, setting| applied.get(key).is_none_or(|applied| applied.value != setting.value));
-    if differing.is_empty() || modified(generated) > modified(own) {
-        return None;
-    }
-    let keys = format_list(differing.keys());
-    let own = own.display();
-    let generated = generated.display();
-    Some(format!(
-        "the nodes from `cloud-node up -n` read {generated}, which differs from {own} in {keys}; hint: edit \
-         {generated}, then restart the nodes"
-    ))
 }
 
 /// Deletes the generated configuration if no node has run. It would otherwise override the configuration of the next
@@ -188,34 +165,5 @@ mod tests {
         SelectedCluster::with_nodes(None, Some(&data), 5).unwrap();
         fs::create_dir_all(data.join("node-1/raft")).unwrap();
         assert_eq!(SelectedCluster::load(Some(&config_path), Some(&data)).unwrap().config.nodes[0].id, NodeId(7));
-    }
-
-    #[test]
-    fn warning_names_exactly_the_settings_that_differ() {
-        let root = tempfile::tempdir().unwrap();
-        let own = root.path().join("own.toml");
-        let settings = [("jobs.workers", "7"), ("log_level", "'debug'"), ("election.prefer", "[2]")];
-        // Each bit of a subset selects one setting.
-        let write = |subset: usize| {
-            let chosen = settings.iter().enumerate().filter(|(bit, _)| subset & (1 << bit) != 0);
-            let lines: Vec<String> = chosen.map(|(_, (key, value))| format!("{key} = {value}")).collect();
-            fs::write(&own, lines.join("\n")).unwrap();
-        };
-        for before in 0..8 {
-            write(before);
-            let generated = SelectedCluster::generate(root.path(), Some(&own), 5).unwrap().file.unwrap();
-            for after in 0..8 {
-                write(after);
-                let warning = unused_settings_warning(&generated, Some(&own)).unwrap_or_default();
-                assert_eq!(warning.is_empty(), before == after, "{warning}");
-                let hint = format!("hint: edit {},", generated.display());
-                assert_eq!(warning.contains(&hint), before != after, "{warning}");
-                for (bit, (key, _)) in settings.iter().enumerate() {
-                    assert_eq!(warning.contains(key), (before ^ after) & (1 << bit) != 0, "{warning}");
-                }
-            }
-            fs::File::options().write(true).open(&own).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
-            assert_eq!(unused_settings_warning(&generated, Some(&own)), None, "the generated file has the later edit");
-        }
     }
 }

@@ -23,10 +23,11 @@ use tokio::runtime;
 
 use self::detach::detach;
 use self::runner::{run_as_daemon, run_in_foreground};
+use crate::generated_settings::apply_edits;
 use crate::lan::{self, ServeLanArgument, format_addresses};
 use crate::link_address::{self, LinkAddressArgument};
 use crate::local_cluster::{ClusterPathArguments, NodeSelector, RunnerReply, node_ids, send_to_runner};
-use crate::unused_changes::{warn_about_runner, warn_about_settings};
+use crate::unused_changes::warn_about_runner;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
@@ -73,6 +74,9 @@ pub struct StartNodesArguments {
 /// Runs the command and returns its exit code.
 pub fn up(arguments: &StartNodesArguments) -> Result<u8, NodeRunnerError> {
     let StartNodesArguments { count, paths, .. } = arguments;
+    if !arguments.in_background {
+        apply_edits(paths)?;
+    }
     let data_directory = paths.select_cluster()?.config.data;
     let _lock = match DataLock::shared(&data_directory) {
         Ok(lock) => lock,
@@ -151,7 +155,6 @@ async fn start_nodes(
         return Ok(finish_delegated_start(arguments, &selected, home_addresses, reply));
     }
 
-    warn_about_settings(&selected, &arguments.paths);
     if arguments.detach {
         detach(arguments, &selected, nodes, home_addresses).await
     } else {
