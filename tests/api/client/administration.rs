@@ -79,6 +79,16 @@ fn pending_upgrade_is_reported_as_json() {
     assert_eq!(parse_json(&progress)["is_finished"], false);
 }
 
+#[test]
+fn upgrade_is_not_finished_while_a_node_is_down() {
+    // Every fake node lists node 3 as its peer.
+    let node = FakeNode::start(1);
+    node.configure(|script| script.coordinator = Some((4, 1)));
+    let outcome = run_against(&[&node], "upgrade finish --yes -o json");
+    assert_eq!(parse_json(&outcome.stdout)["is_finished"], false);
+    assert!(outcome.code == Some(1) && outcome.stderr.contains("node 3 is unavailable"), "{}", outcome.stderr);
+}
+
 /// The steps share one node.
 #[tokio::test(flavor = "multi_thread")]
 async fn options_take_effect_on_a_node() {

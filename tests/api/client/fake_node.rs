@@ -148,7 +148,7 @@ impl FakeNode {
             status_delay: Duration::ZERO,
             cluster_id: ClusterId([1; 32]),
             advertised: Vec::new(),
-            newest_version: ClusterVersion::OLDEST,
+            newest_version: ClusterVersion::NEWEST,
             other_responses: BTreeMap::new(),
             received: FakeNodeRequestLog::default(),
         }));
@@ -354,7 +354,7 @@ async fn handle_status(node: web::Data<FakeNodeHandlerState>) -> HttpResponse {
         incarnation: Incarnation(7),
         address: "127.0.0.1:1".into(),
         version: "0".into(),
-        level: ClusterVersion::OLDEST,
+        level: ClusterVersion::NEWEST,
         newest_level: script.newest_version,
         state: script.state,
         stands_by: false,

@@ -113,13 +113,9 @@ impl ClusterUpgradeStatus {
         upgraded.map_or_else(|| self.newest.to_string(), |software| software.release.clone())
     }
 
-    /// Returns the reason the upgrade cannot be finished yet, if the statuses show one.
+    /// Returns the reason the upgrade cannot be finished yet, if the statuses show one. Without one, the upgrade is
+    /// finished, or the next step is to raise the cluster version.
     pub fn blocker(&self) -> Option<String> {
-        let outdated = self.nodes_not_supporting(self.newest);
-        let is_version_raised = self.level >= self.newest;
-        if is_version_raised && outdated.is_empty() {
-            return None;
-        }
         // This comes before the outdated nodes, because restarting one of them now could lose the quorum.
         if let Some(node) = self.unreachable.first() {
             return Some(format!(
@@ -127,8 +123,13 @@ impl ClusterUpgradeStatus {
                  remove {node}` if it is permanently lost"
             ));
         }
+        let outdated = self.nodes_not_supporting(self.newest);
         if outdated.is_empty() {
-            return None;
+            // Releases can share a cluster version, so nodes may need a restart although there is nothing to raise.
+            let needs_only_restarts = self.level >= self.newest && self.has_mixed_releases();
+            return needs_only_restarts.then(|| {
+                format!("cannot finish the upgrade: {}; hint: install the same release on every node", self.releases())
+            });
         }
         let verb = if outdated.len() == 1 { "runs" } else { "run" };
         let hint = if self.level < ClusterVersion::OLDEST {
@@ -312,16 +313,17 @@ mod tests {
         for upgrade in all_two_node_upgrades() {
             let expected = !upgrade.has_mixed_releases() && upgrade.level == ClusterVersion(13);
             assert_eq!(upgrade.is_finished(), expected, "{upgrade:?}");
+            if upgrade.level == ClusterVersion(13) {
+                assert_eq!(upgrade.blocker().is_none(), expected, "{upgrade:?}");
+            }
         }
     }
 
     #[test]
     fn blocker_names_an_unavailable_node_before_any_restart() {
         for available in all_two_node_upgrades() {
-            let has_work = available.level < available.newest || available.blocker().is_some();
             let upgrade = ClusterUpgradeStatus { unreachable: vec![NodeId(3)], ..available };
-            let names_node = upgrade.blocker().map(|blocker| blocker.contains("node 3 is unavailable"));
-            assert_eq!(names_node, has_work.then_some(true), "{upgrade:?}");
+            assert!(upgrade.blocker().is_some_and(|blocker| blocker.contains("node 3 is unavailable")), "{upgrade:?}");
         }
     }
 
@@ -342,17 +344,17 @@ mod tests {
     }
 
     #[test]
-    fn unavailable_node_blocks_until_the_coordinator_has_raised_the_version() {
+    fn cluster_version_is_that_of_the_coordinator() {
         let statuses = [(1, 8), (2, 7)].map(|(node, version)| NodeStatus {
             level: ClusterVersion(version),
             newest_level: ClusterVersion(8),
             ..status(node)
         });
-        let blocker = |coordinator| {
-            ClusterUpgradeStatus::from_statuses(&statuses.each_ref(), coordinator, vec![NodeId(3)]).unwrap().blocker()
+        let version = |coordinator| {
+            ClusterUpgradeStatus::from_statuses(&statuses.each_ref(), coordinator, Vec::new()).unwrap().level.0
         };
-        assert!(blocker(Some(NodeId(2))).unwrap().contains("`client members remove 3`"));
-        assert_eq!(blocker(Some(NodeId(1))), None);
-        assert_eq!(blocker(None), None, "without a coordinator, the highest version counts");
+        assert_eq!(version(Some(NodeId(2))), 7);
+        assert_eq!(version(Some(NodeId(1))), 8);
+        assert_eq!(version(None), 8, "without a coordinator, the highest version counts");
     }
 }

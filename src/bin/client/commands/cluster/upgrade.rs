@@ -49,38 +49,43 @@ pub enum UpgradeSubcommand {
 pub async fn run(arguments: &UpgradeArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let cluster = target.open()?;
     let overview = ClusterOverview::from_reports(&cluster.status().await);
-    let Some(upgrade) = overview.upgrade() else { return Err(cluster.unavailable_error().into()) };
+    let Some(mut upgrade) = overview.upgrade() else { return Err(cluster.unavailable_error().into()) };
     let Some(UpgradeSubcommand::Finish { yes: skip_prompt }) = arguments.step else {
         return print_upgrade(&upgrade, arguments.output);
     };
-    if let Some(reason) = not_started_message(&upgrade) {
-        return Err(CommandError::new(CliExitCode::Failure, reason));
-    }
     // The leader checks this too, but there is no point in asking for confirmation first.
-    if let Some(reason) = upgrade.blocker() {
-        return Err(CommandError::new(CliExitCode::Failure, reason));
-    }
-
-    let ClusterUpgradeStatus { level: current, newest, .. } = upgrade;
-    // Releases can share a cluster version, so nodes may still need a restart although there is nothing to raise.
-    let needs_only_restarts = current == newest && upgrade.describe().is_some();
-    if upgrade.is_finished() || needs_only_restarts {
+    check_can_finish(&upgrade, arguments.output)?;
+    if upgrade.is_finished() {
         return print_upgrade(&upgrade, arguments.output);
     }
-    if !skip_prompt && current < newest {
+    if !skip_prompt {
+        let newest = upgrade.newest;
         let consequence = format!(
             "after this step, binaries older than {newest} cannot join the cluster or read its data, and rolling \
              back requires a backup (create one with `client backup before-{newest}.icb`)"
         );
         confirm::confirm(&consequence, "Continue?").await?;
     }
-    let version = cluster.finish_upgrade().await?.level;
+    upgrade.level = cluster.finish_upgrade().await?.level;
+    if !upgrade.is_finished() {
+        diagnostic!("raised the cluster version to {}", upgrade.level);
+        check_can_finish(&upgrade, arguments.output)?;
+    }
     if arguments.output == OutputFormat::Json {
-        return print_line(&json_line(&json!({ "level": version, "is_finished": true }))?);
+        return print_line(&json_line(&json!({ "level": upgrade.level, "is_finished": upgrade.is_finished() }))?);
     }
     // The cluster version can have the number of an earlier release, which would suggest an unfinished upgrade.
     diagnostic!("the upgrade is finished; {}", upgrade.releases());
     Ok(())
+}
+
+/// Fails if a step other than raising the cluster version comes next. Scripts then still get the progress as JSON.
+fn check_can_finish(upgrade: &ClusterUpgradeStatus, format: OutputFormat) -> Result<(), CommandError> {
+    let Some(reason) = not_started_message(upgrade).or_else(|| upgrade.blocker()) else { return Ok(()) };
+    if format == OutputFormat::Json {
+        print_upgrade(upgrade, format)?;
+    }
+    Err(CommandError::new(CliExitCode::Failure, reason))
 }
 
 /// Returns a message if the upgrade has not started, i.e. no node supports this client's cluster version.
