@@ -14,6 +14,7 @@ use image_cloud_base::test_effort::is_thorough;
 use image_cloud_base::time::now;
 use image_cloud_node::data_dir::DataDir;
 use serde_json::{Value, json};
+use testkit::program::quote;
 use testkit::{RELAXED_TIMINGS, TestCluster, WAIT_TIMEOUT, wait_for};
 
 const NODES: [u16; 3] = [1, 2, 3];
@@ -69,6 +70,14 @@ async fn successor_sets_the_newest_version_that_the_stopped_leader_supports() {
     tokio::join!(check_successor(ClusterVersion::NEWEST), check_successor(NEXT));
 }
 
+/// Returns the node that has stopped.
+async fn wait_for_injected_panic(cluster: &mut TestCluster) -> u16 {
+    let has_panicked = |id: &u16| cluster.log(*id).contains("injected panic");
+    let first_leader = wait_for("the first leader stops", async || NODES.into_iter().find(has_panicked)).await;
+    cluster.wait_for_exit(first_leader).await;
+    first_leader
+}
+
 /// The first leader stops before it sets a version, and returns with a release that supports `version`.
 async fn check_successor(version: ClusterVersion) {
     let mut cluster = TestCluster::configure(3, RELAXED_TIMINGS);
@@ -76,15 +85,51 @@ async fn check_successor(version: ClusterVersion) {
     for id in NODES {
         spawn_release(&mut cluster, id, NEXT);
     }
-    let has_panicked = |id: &u16| cluster.log(*id).contains("injected panic");
-    let first_leader = wait_for("the first leader stops", async || NODES.into_iter().find(has_panicked)).await;
-    cluster.wait_for_exit(first_leader).await;
+    let first_leader = wait_for_injected_panic(&mut cluster).await;
     let reports_wait = |id: &u16| cluster.log(*id).contains("must reach every member");
     wait_for("a successor waits for it", async || NODES.into_iter().find(reports_wait)).await;
     cluster.run_client_ok("set color blue").await;
 
     spawn_release(&mut cluster, first_leader, version);
     assert_starts_at(&cluster, version).await;
+}
+
+/// While a new cluster waits for a member, it has the oldest version and no election history.
+#[tokio::test(flavor = "multi_thread")]
+async fn recovered_cluster_keeps_its_version_without_an_election_history() {
+    let mut cluster = TestCluster::configure(3, RELAXED_TIMINGS);
+    fs::write(cluster.directory().join("first-version"), "").unwrap();
+    for id in NODES {
+        spawn_release(&mut cluster, id, ClusterVersion::NEWEST);
+    }
+    let first_leader = wait_for_injected_panic(&mut cluster).await;
+    cluster.run_client_ok("set color blue").await;
+    let backup = quote(cluster.directory().join("waiting.icb"));
+    cluster.run_client_ok(&format!("backup {backup}")).await;
+    let survivor = cluster.wait_until_stable().await.node.0;
+    for id in NODES {
+        if id != first_leader {
+            cluster.kill(id);
+        }
+        if id != survivor {
+            cluster.wipe(id);
+        }
+    }
+
+    let rescue = format!("cloud-node rescue {survivor} --yes");
+    let restore = format!("cloud-node restore {backup} {survivor}");
+    for recovery in [rescue, restore] {
+        cluster.command(&recovery).run().expect_success();
+        cluster.spawn(survivor);
+        let is_recorded = async || {
+            let entries = log_entries(&cluster, survivor);
+            entries.iter().any(|entry| entry.contains("was elected")).then_some(())
+        };
+        wait_for("the election is recorded", is_recorded).await;
+        assert_eq!(cluster.wait_for_status(survivor).await.level, ClusterVersion::OLDEST, "{recovery}");
+        cluster.kill(survivor);
+        cluster.wipe(survivor);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -144,8 +189,9 @@ async fn no_write_is_logged_before_the_version() {
     futures::future::join_all(NODES.map(write_early)).await;
 
     let entries = wait_for_entry(&cluster, async || Some("early".to_owned())).await;
-    let position = |text| entries.iter().position(|entry| entry.contains(text)).expect(text);
-    assert!(position("cluster version") < position("early"), "{entries:#?}");
+    let position = |text: &str| entries.iter().position(|entry| entry.contains(text)).expect(text);
+    let version_entry = format!("cluster version set to {}", ClusterVersion::NEWEST);
+    assert!(position(&version_entry) < position("early"), "{entries:#?}");
 }
 
 /// A leader of release 0.7 or 0.8 leaves old data at its version.

@@ -75,6 +75,10 @@ fn assert_same_contents(old: &Ledger, raised: &Ledger) {
 
 impl OldCluster {
     async fn write(version: ClusterVersion) -> OldCluster {
+        OldCluster::write_log(version, read_released_log(version).await).await
+    }
+
+    async fn write_log(version: ClusterVersion, mut entries: Vec<Entry>) -> OldCluster {
         let cluster = TestCluster::configure(3, RELAXED_TIMINGS);
         let mut members = BTreeMap::new();
         let mut addresses = BTreeMap::new();
@@ -88,7 +92,6 @@ impl OldCluster {
         let voters: BTreeSet<MemberId> = members.values().copied().collect();
         let membership = Membership::new(vec![voters], addresses).unwrap();
 
-        let mut entries = read_released_log(version).await;
         let mut membership_entry = None;
         for entry in &mut entries {
             if let Payload::Membership(released) = &mut entry.payload {
@@ -195,6 +198,28 @@ async fn version_entry_of_a_killed_leader_is_committed_or_replaced() {
         old.append_uncommitted_version(2).await;
         old.start_and_check(majority, missing).await;
     }
+}
+
+/// An old release recorded no election while its new cluster waited for a member, but it accepted writes.
+#[tokio::test(flavor = "multi_thread")]
+async fn old_data_without_an_election_history_is_not_a_new_cluster() {
+    let mut entries = read_released_log(ClusterVersion::UNVERSIONED).await;
+    for entry in &mut entries {
+        if matches!(entry.payload, Payload::Normal(RaftCommand::RecordElection(_))) {
+            entry.payload = Payload::Blank;
+        }
+    }
+    let mut cluster = OldCluster::write_log(ClusterVersion::UNVERSIONED, entries).await.cluster;
+    for id in NODES {
+        cluster.spawn(id);
+    }
+    let leader = cluster.wait_until_stable().await.node.0;
+    let is_recorded = async || {
+        let tail = DataDir::last_entries(&data_path(&cluster, leader), 100, false).ok()?;
+        tail.entries.iter().any(|entry| entry.does.contains("was elected")).then_some(())
+    };
+    wait_for("the election is recorded", is_recorded).await;
+    assert_eq!(cluster.wait_for_status(leader).await.level, RAISED);
 }
 
 /// `restore` starts a cluster in the same way, but needs the secrets that belong to the backup.

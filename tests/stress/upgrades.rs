@@ -1,8 +1,8 @@
 //! Rolling upgrade tests: nodes are upgraded one at a time while clients write, and each can be rolled back until the
 //! upgrade is finalized.
 //!
-//! The current binary emulates the next cluster version. By default, it is also the previous release. `.ci/mixed` runs
-//! the same tests against the real one, from the directory in `OLD_PROGRAMS`.
+//! By default, the current binary emulates the previous release. `.ci/mixed` runs the same tests against the real one,
+//! from the directory in `OLD_PROGRAMS`.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use testkit::{RELAXED_TIMINGS, TestCluster, env_or, wait_for};
 /// A log short enough that a restarted node needs a snapshot, possibly from a node of another release.
 const SHORT_LOG: &str = "[log]\nsnapshot_entries = 50\nkeep_entries = 5\n";
 
-const NEXT: ClusterVersion = ClusterVersion(14);
+const CURRENT: ClusterVersion = ClusterVersion(14);
 
 /// An earlier release.
 struct OldRelease {
@@ -31,6 +31,9 @@ impl OldRelease {
     fn previous() -> OldRelease {
         let binary = match std::env::var_os("OLD_PROGRAMS") {
             Some(directory) => PathBuf::from(directory).join("cloud-node"),
+            None if !cfg!(debug_assertions) => {
+                panic!("a release build cannot emulate another release; hint: use a debug build, or set OLD_PROGRAMS")
+            }
             None => env!("CARGO_BIN_EXE_cloud-node").into(),
         };
         OldRelease { version: ClusterVersion(13), binary }
@@ -49,14 +52,6 @@ impl OldRelease {
         cluster.wait_until_stable().await;
         cluster
     }
-}
-
-/// Starts a node of a release with the next cluster version.
-fn spawn_next(cluster: &mut TestCluster, id: u16) {
-    if !cfg!(debug_assertions) {
-        panic!("a release build cannot emulate another release; hint: use a debug build");
-    }
-    cluster.spawn_with_env(id, &[("CLOUD_NEWEST", NEXT.0.to_string().into())]);
 }
 
 /// Restarts a node using `spawn` and waits until it has rejoined.
@@ -118,13 +113,13 @@ async fn rolling_upgrade_supports_rollback_until_finalized() {
         panic!("expected two followers")
     };
 
-    restart_with(&mut cluster, first, spawn_next).await;
+    restart_with(&mut cluster, first, TestCluster::spawn).await;
     let (code, _, stderr) = cluster.run_client("upgrade finish --yes").await;
     assert!(code == 1 && stderr.contains("cannot finish the upgrade: node"), "{code}: {stderr}");
-    restart_with(&mut cluster, second, spawn_next).await;
+    restart_with(&mut cluster, second, TestCluster::spawn).await;
     restart_with(&mut cluster, second, |cluster, id| old.spawn(cluster, id)).await;
-    restart_with(&mut cluster, second, spawn_next).await;
-    restart_with(&mut cluster, third, spawn_next).await;
+    restart_with(&mut cluster, second, TestCluster::spawn).await;
+    restart_with(&mut cluster, third, TestCluster::spawn).await;
     assert_eq!(
         cluster.wait_for_status(first).await.level,
         old.version,
@@ -133,13 +128,21 @@ async fn rolling_upgrade_supports_rollback_until_finalized() {
     let (_, stdout, _) = cluster.run_client("status").await;
     assert!(stdout.contains("`client upgrade finish`"), "{stdout}");
 
+    // All nodes have run the new release, and one of them has led. The whole cluster can still go back.
+    for id in 1..=3 {
+        restart_with(&mut cluster, id, |cluster, id| old.spawn(cluster, id)).await;
+    }
+    for id in 1..=3 {
+        restart_with(&mut cluster, id, TestCluster::spawn).await;
+    }
+
     cluster.run_client_ok(&format!("backup {}", quote(cluster.directory().join("before.icb")))).await;
     let (code, _, stderr) = cluster.run_client("upgrade finish --yes").await;
     assert_eq!(code, 0, "{stderr}");
     let summary = format!("the upgrade is finished; all nodes run release {}", env!("CARGO_PKG_VERSION"));
     assert!(stderr.contains(&summary), "{stderr}");
     for id in 1..=3 {
-        wait_for("the cluster version is raised", async || (cluster.status(id).await?.level == NEXT).then_some(()))
+        wait_for("the cluster version is raised", async || (cluster.status(id).await?.level == CURRENT).then_some(()))
             .await;
     }
     let acknowledged = writers.finish().await;
@@ -154,7 +157,7 @@ async fn rolling_upgrade_supports_rollback_until_finalized() {
     let log = cluster.log(third);
     assert!(log.contains("the release that wrote it"), "{log}");
     assert!(!log.contains("damaged") && !log.contains("corrupt"), "{log}");
-    spawn_next(&mut cluster, third);
+    cluster.spawn(third);
     cluster.wait_until_stable().await;
     cluster.assert_replicas_converge(&[1, 2, 3]).await;
 
@@ -166,6 +169,17 @@ async fn rolling_upgrade_supports_rollback_until_finalized() {
     old.spawn(&mut cluster, 1);
     cluster.wait_until_stable().await;
     cluster.run_client_ok("get sum").await;
+
+    // The new release restores that backup at its version too, so the old binary can take over.
+    cluster.kill(1);
+    cluster.wipe(1);
+    let restore = Program::at(&cluster.binary, cluster.directory());
+    restore.words("restore before.icb 1 --secrets new/cluster --config cluster.toml").run().expect_success();
+    cluster.spawn(1);
+    cluster.wait_until_stable().await;
+    cluster.run_client_ok("set color blue").await;
+    restart_with(&mut cluster, 1, |cluster, id| old.spawn(cluster, id)).await;
+    assert_eq!(cluster.run_client("get color").await.1.trim(), "blue");
 }
 
 /// A new cluster starts at the newest cluster version automatically, unless a node runs an older release.
@@ -173,15 +187,15 @@ async fn rolling_upgrade_supports_rollback_until_finalized() {
 async fn new_cluster_starts_at_highest_common_version() {
     let _shared = testkit::HOST_LOCK.read().await;
     let mut cluster = TestCluster::configure(1, "");
-    spawn_next(&mut cluster, 1);
-    wait_for("the cluster version is raised", async || (cluster.status(1).await?.level == NEXT).then_some(())).await;
+    cluster.spawn(1);
+    wait_for("the cluster version is raised", async || (cluster.status(1).await?.level == CURRENT).then_some(())).await;
     let (_, stdout, _) = cluster.run_client("upgrade").await;
     assert!(stdout.contains("no upgrade is in progress"), "{stdout}");
 
     let mut cluster = TestCluster::configure(3, &[RELAXED_TIMINGS, SHORT_LOG].concat());
     OldRelease::previous().spawn(&mut cluster, 1);
     for id in 2..=3 {
-        spawn_next(&mut cluster, id);
+        cluster.spawn(id);
     }
     cluster.wait_until_stable().await;
     cluster.run_client_ok("set color blue").await;
@@ -189,7 +203,7 @@ async fn new_cluster_starts_at_highest_common_version() {
     wait_for("the first election is recorded", has_history).await;
     assert_eq!(cluster.wait_for_status(2).await.level, OldRelease::previous().version);
 
-    restart_with(&mut cluster, 1, spawn_next).await;
+    restart_with(&mut cluster, 1, TestCluster::spawn).await;
     cluster.run_client_ok("upgrade finish --yes").await;
     cluster.assert_replicas_converge(&[1, 2, 3]).await;
 }

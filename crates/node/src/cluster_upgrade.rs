@@ -4,26 +4,29 @@
 //!
 //! | To | When | Needs |
 //! |---|---|---|
-//! | [`ClusterVersion::OLDEST`] | As soon as a node leads | A majority: every peer that can connect supports it |
 //! | The newest version that all members support | A new cluster's first election | Every member |
+//! | [`ClusterVersion::OLDEST`] | Otherwise, as soon as a node leads | A majority: every peer that can connect supports it |
 //! | This binary's newest version | `client upgrade finish` | Every member |
 //!
 //! A new cluster must be told apart from one that an earlier release has run, which may still want to roll back. The
-//! sign is the election history, to which every release adds its elections:
+//! main sign is the election history, to which every release adds its elections:
 //!
 //! ```text
 //! 1  voters set to nodes 1, 2 and 3
 //! 2  new leader started its term
-//! 3  cluster version set to 0.7.0     if the leader stops before this entry, any successor writes it
-//! 4  node 1 was elected in term 1     waits for the version entries, because it erases the sign
+//! 3  cluster version set to 0.9.0     if the leader stops before this entry, any successor writes it
+//! 4  node 1 was elected in term 1     waits for the version, because it erases the sign
 //! ```
 //!
-//! So a cluster that was stopped before its first record also counts as new.
+//! If a member is unreachable, entry 3 sets `OLDEST`, so that writes can begin. A second version entry and the record
+//! follow when that member returns. The history can therefore stay empty for long, and two more signs rule out a new
+//! cluster: it was restored or rescued, or it has contents from before `OLDEST`.
 
 use std::time::Duration;
 
 use image_cloud_base::config::max_supported_version;
 use image_cloud_base::id::{LogPosition, NodeId};
+use image_cloud_base::protocol::backup::RecordCounts;
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_base::protocol::peer_frame::VersionMismatchError;
@@ -76,10 +79,12 @@ async fn raise_to(raft: &RaftNode, peers: &PeerPool, version: ClusterVersion) ->
     if raft.cluster_version() >= version {
         return Ok(raft.cluster_version());
     }
-    let members = raft.group().membership().places;
-    let others = members.into_iter().filter(|(member, _)| *member != raft.group().me());
-    let checks = others.map(|(member, addresses)| check_support(raft, peers, member.node, addresses, version));
-    futures::future::try_join_all(checks).await?;
+    if version > ClusterVersion::OLDEST {
+        let members = raft.group().membership().places;
+        let others = members.into_iter().filter(|(member, _)| *member != raft.group().me());
+        let checks = others.map(|(member, addresses)| check_support(raft, peers, member.node, addresses, version));
+        futures::future::try_join_all(checks).await?;
+    }
     if pause::is_request_stale() {
         return Err(stale_write_error().into());
     }
@@ -111,32 +116,34 @@ pub(crate) async fn initialize_cluster_version(raft: RaftNode, peers: PeerPool) 
     if take_failure_request("keep-version") {
         return;
     }
-    raise_to_oldest_version(&raft).await;
-    raise_new_cluster(&raft, &peers).await;
-}
-
-async fn raise_to_oldest_version(raft: &RaftNode) {
     let is_too_old = || raft.cluster_version() < ClusterVersion::OLDEST;
-    while wait_to_lead_while(raft, is_too_old).await {
+    while wait_to_lead_while(&raft, is_too_old).await {
         panic_if_requested("first-version");
+        let is_new = may_be_new(&raft) && !has_old_contents(&raft);
+        if is_new && raise_to_common_version(&raft, &peers).await.is_ok() {
+            return;
+        }
         let previous = raft.cluster_version();
         let result = raft.group().propose(RaftCommand::Level(ClusterVersion::OLDEST)).await;
         if result.is_err() {
             tokio::time::sleep(PROPOSAL_RETRY_DELAY).await;
-        } else if has_history(raft) {
+        } else if !is_new {
             log::warn!(
                 "node {}: raised the cluster version from {previous} to {}; a rollback to an older release now needs \
                  a backup",
                 raft.group().me().node,
                 ClusterVersion::OLDEST
             );
+            return;
         }
     }
+    raise_new_cluster(&raft, &peers).await;
 }
 
+/// Retries until the members of a new cluster that has started at the oldest version are all reachable.
 async fn raise_new_cluster(raft: &RaftNode, peers: &PeerPool) {
     let node = raft.group().me().node;
-    let is_new = || !has_history(raft) && raft.cluster_version() == ClusterVersion::OLDEST;
+    let is_new = || may_be_new(raft) && raft.cluster_version() == ClusterVersion::OLDEST;
     let mut is_wait_reported = false;
     while wait_to_lead_while(raft, is_new).await {
         let Err(error) = raise_to_common_version(raft, peers).await else { return };
@@ -148,8 +155,20 @@ async fn raise_new_cluster(raft: &RaftNode, peers: &PeerPool) {
     }
 }
 
-fn has_history(raft: &RaftNode) -> bool {
-    raft.group().machine().last_recorded_election().is_some()
+/// Whether the cluster has neither recorded an election, nor been restored or rescued.
+fn may_be_new(raft: &RaftNode) -> bool {
+    let applied = raft.group().machine().applied();
+    let has_history = applied.state.elections().next().is_some();
+    // A recovery removes all members, and adds one.
+    let is_recovered = applied.state.removed().next().is_some() && applied.membership.nodes().count() == 1;
+    !has_history && !is_recovered
+}
+
+/// Whether an earlier release has set a version or accepted writes. Only meaningful below the oldest version.
+fn has_old_contents(raft: &RaftNode) -> bool {
+    let applied = raft.group().machine().applied();
+    let has_version = applied.state.cluster_version() > ClusterVersion::UNVERSIONED;
+    has_version || applied.state.ledger().record_counts() != RecordCounts::default()
 }
 
 /// Waits until this node leads, and has applied the log that it inherited. Returns `false` once `condition` does not
@@ -190,7 +209,7 @@ impl LogReplay {
 }
 
 /// Raises the cluster version to the newest one that every member supports. A handshake tests only one version, so
-/// this counts down, at most to the current version, which needs no test.
+/// this counts down, at most to the oldest version, which needs no test.
 async fn raise_to_common_version(raft: &RaftNode, peers: &PeerPool) -> Result<(), UpgradeError> {
     let mut version = max_supported_version();
     let mut oldest_node = None;
