@@ -85,7 +85,8 @@ fn added_and_removed_settings_apply_beside_an_edit_of_the_generated_file() {
 
 #[test]
 fn edits_that_contradict_each_other_are_a_conflict() {
-    let files = Files::new("[election]\nraft_election_min_ms = 400\nraft_election_max_ms = 900", 5);
+    let timings = "[election]\nraft_heartbeat_ms = 30\nraft_election_min_ms = 400\nraft_election_max_ms = 900";
+    let files = Files::new(timings, 5);
     replace(&files.own, "400", "800");
     replace(&files.generated, "900", "500");
     assert_eq!(files.conflicts(), ["election.raft_election_max_ms", "election.raft_election_min_ms"]);
