@@ -334,6 +334,8 @@ impl DataDir {
 
     /// Persists the cluster version. From then on, the directory may contain data that older binaries cannot read.
     pub fn set_cluster_version(&self, version: ClusterVersion) -> Result<(), DataDirError> {
+        // In a directory that has replaced this one, the identity would let the node restart without its log and vote.
+        self.check_in_place()?;
         write_identity(&self.path, self.member, format_for_version(version))?;
         self.version.store(version.0, Ordering::Relaxed);
         Ok(())
@@ -559,6 +561,18 @@ mod tests {
         drop(first);
         let reopened = DataDir::open(root.path(), NodeId(1)).unwrap();
         assert_eq!((reopened.member(), reopened.cluster_version()), (member, ClusterVersion::NEWEST));
+    }
+
+    #[test]
+    #[cfg_attr(windows, ignore = "Windows cannot move a directory that has an open file")]
+    fn identity_is_not_written_into_a_replaced_directory() {
+        let root = tempfile::tempdir().unwrap();
+        let path = root.path().join("node-1");
+        let directory = DataDir::open(&path, NodeId(1)).unwrap();
+        fs::rename(&path, root.path().join("moved")).unwrap();
+        fs::create_dir(&path).unwrap();
+        assert!(directory.set_cluster_version(ClusterVersion::NEWEST).is_err());
+        assert!(!path.join(IDENTITY_FILE).exists());
     }
 
     #[test]
