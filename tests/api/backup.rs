@@ -23,27 +23,37 @@ async fn backups_account_for_every_image() {
     fs::write(fixture.path("hill.png"), test_png(8)).unwrap();
     fixture.run_ok("share @photo.png @hill.png --to bob=1 --user alice").await;
 
-    let (code, _, stderr) = back_up("plain.icb", "").await;
-    assert!(code == 0 && stderr.contains("omits 2 image files\nhint: add --with-images"), "{stderr}");
+    let (code, _, stderr) = back_up("plain.icb", "--ledger-only").await;
+    assert!(code == 0 && stderr.contains("omits 2 image files"), "{stderr}");
     backup::read(&fixture.read("plain.icb")).expect("a plain backup keeps the released format");
     let (code, _, stderr) = back_up("plain.icb", "").await;
     assert!(code != 0 && stderr.contains("already exists"), "{stderr}");
-    let (code, stdout, stderr) = back_up("full.icb", "--with-images -o json").await;
+    let (code, stdout, stderr) = back_up("full.icb", "-o json").await;
     assert!(code == 0 && stdout.contains(r#""image_files":2,"omitted_image_files":0"#), "{stdout}{stderr}");
     assert!(stdout.contains(&format!(r#""bytes":{},"#, fixture.read("full.icb").len())), "{stdout}");
     let (code, output) = restore("full.icb", "--check");
     assert!(code == 0 && output.contains("2 in the backup, 0 only in") && !output.contains("warning"), "{output}");
 
-    // A lost image fails the backup, and the earlier one, which has the last copy, is not overwritten.
+    // With `--with-images`, a lost image fails the backup, and the earlier one, which has the last copy, is not overwritten.
     let (intact, lost_blob) = (fixture.read("full.icb"), list_blobs(&blobs).remove(0));
     fs::remove_file(&lost_blob).unwrap();
     let (code, _, stderr) = back_up("full.icb", "--with-images --force").await;
     assert!(code == 1 && stderr.contains("no reachable node has 1 image file"), "{stderr}");
     assert!(fixture.read("full.icb") == intact);
-    let (code, _, stderr) = back_up("partial.icb", "--with-images --allow-missing").await;
+    let (code, _, stderr) = back_up("partial.icb", "--allow-missing").await;
     assert!(code == 0 && stderr.contains("incomplete"), "{stderr}");
     let stdout = back_up("counted.icb", "--with-images --allow-missing -o json").await.1;
     assert!(stdout.contains(r#""image_files":1,"omitted_image_files":1"#), "{stdout}");
+
+    // By default, the backup is written, and an earlier one is kept only if it has a missing image.
+    fs::write(fixture.path("nightly.icb"), &intact).unwrap();
+    for flags in ["--force", "--force -o json"] {
+        let (code, _, stderr) = back_up("nightly.icb", flags).await;
+        assert!(code == 1 && stderr.contains("no reachable node has 1 image file"), "{stderr}");
+        assert!(restore("nightly.icb", "--check").1.contains("1 in the backup"));
+        assert!(fixture.read("nightly.icb.1") == intact);
+        assert!(!fixture.path("nightly.icb.2").exists());
+    }
     for (name, expected) in [("plain.icb", "0 in the backup, 1 only in"), ("partial.icb", "1 in the backup, 0 only in")]
     {
         let (code, output) = restore(name, "--check");

@@ -311,7 +311,7 @@ async fn new_cluster_or_older_backup_does_not_delete_blobs() {
     let directory = fixture.cluster.directory().join("data/kept");
     fixture.cluster.run_client_ok(&format!("backup {}", quote(fixture.path("older.icb")))).await;
     fixture.run_ok("share @photo.png --to bob=1 --user alice").await;
-    fixture.cluster.run_client_ok(&format!("backup {}", quote(fixture.path("newer.icb")))).await;
+    fixture.cluster.run_client_ok(&format!("backup {} --ledger-only", quote(fixture.path("newer.icb")))).await;
     fixture.cluster.stop(1).await;
     backdate(&directory);
 

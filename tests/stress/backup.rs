@@ -34,7 +34,7 @@ async fn cluster_is_restored_from_backup() {
     cluster.run_client_ok("set color blue").await;
 
     let backup_path = root.join("saved.icb");
-    let backup_args = format!("backup {}", quote(&backup_path));
+    let backup_args = format!("backup {} --ledger-only", quote(&backup_path));
     let (code, _, stderr) = cluster.run_client(&backup_args).await;
     assert_eq!(code, 0, "{stderr}");
     assert!(stderr.contains("2 users, 1 image with tracked views, 1 key"), "{stderr}");
@@ -47,7 +47,7 @@ async fn cluster_is_restored_from_backup() {
         (&summary["cluster"], &summary["bytes"]),
         (&alice.cluster.to_string().into(), &backup_path.metadata().unwrap().len().into())
     );
-    let piped = cluster.client_command("backup -").output_async().await;
+    let piped = cluster.client_command("backup - --ledger-only").output_async().await;
     assert_eq!(backup::read(&piped.stdout).unwrap().0.cluster, alice.cluster);
     // The restore rolls back these later changes.
     bob.view(&cluster, &sealed).await.unwrap();

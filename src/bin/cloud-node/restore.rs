@@ -51,7 +51,7 @@ pub struct RestoreBackupArguments {
     /// Verify the backup and count missing images without restoring it; safe while the cluster is running
     #[arg(long, visible_alias = "dry-run")]
     check: bool,
-    /// Restore only the images of a backup created with --with-images; safe while the cluster is running
+    /// Restore only the images of a backup; safe while the cluster is running
     #[arg(long, conflicts_with = "node")]
     images_only: bool,
     /// Continue with the intact images if the backup is truncated or has corrupt images

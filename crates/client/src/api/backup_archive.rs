@@ -39,6 +39,8 @@ pub struct BackupArchiveSummary {
     pub withdrawn: u64,
     /// The number of blobs that are still referenced, but that no node could supply.
     pub missing: u64,
+    /// Those blobs.
+    pub missing_blobs: BTreeSet<BlobRef>,
 }
 
 impl Cluster {
@@ -146,13 +148,14 @@ impl BackupArchiveDownload {
 
         // A blob that was not found counts as missing if the cluster still references it. Otherwise it was withdrawn
         // during the backup.
-        let mut missing = 0;
+        let mut missing_blobs = BTreeSet::new();
         if !not_found.is_empty() {
             let (still_referenced, _) = cluster.backup_with_blob_list().await?;
-            missing = still_referenced.iter().filter(|blob| not_found.contains(blob)).count() as u64;
+            missing_blobs = still_referenced.into_iter().filter(|blob| not_found.contains(blob)).collect();
         }
+        let missing = missing_blobs.len() as u64;
         let withdrawn = (not_found.len() as u64).saturating_sub(missing);
-        Ok(BackupArchiveSummary { metadata, included, withdrawn, missing })
+        Ok(BackupArchiveSummary { metadata, included, withdrawn, missing, missing_blobs })
     }
 }
 

@@ -86,7 +86,7 @@ pub enum DisasterRecoveryError {
          or set `kept` in the configuration to another directory"
     )]
     ImagesUnwritable { path: PathBuf, source: io::Error },
-    #[error("{path} does not contain images; hint: pass a backup created by `client backup --with-images`")]
+    #[error("{path} does not contain images; hint: pass a backup created without --ledger-only")]
     NoImages { path: PathBuf },
 }
 

@@ -62,14 +62,14 @@ impl BackupImageReport {
         if self.missing > 0 {
             warnings.push(format!(
                 "the backup and {directory} both lack {}, which recipients cannot open after a restore; hint: copy \
-                 another node's `kept` directory there, or use a backup created with `client backup --with-images`",
+                 another node's `kept` directory there, or use a backup that includes the images",
                 files(self.missing)
             ));
         }
         if self.in_directory > 0 {
             warnings.push(format!(
                 "the backup omits {} stored in {directory}; hint: keep that directory, or create a complete backup \
-                 with `client backup --with-images`",
+                 with `client backup FILE`",
                 files(self.in_directory)
             ));
         }
