@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use image_cloud_base::protocol::membership::route;
+use serde_json::{Value, json};
 use testkit::membership::{change_membership, follower};
 use testkit::node_runner::{cloud_node, wait_until_ready};
 use testkit::program::quote;
@@ -40,7 +42,7 @@ async fn backup_with_images_survives_the_loss_of_every_disk() {
     // The backup does not need every node.
     let stopped = follower(&fixture.cluster).await;
     fixture.cluster.kill(stopped);
-    fixture.cluster.run_client_ok(&format!("backup {} --with-images", quote(&backup))).await;
+    fixture.cluster.run_client_ok(&format!("backup {}", quote(&backup))).await;
 
     fixture.cluster.running().into_iter().for_each(|id| fixture.cluster.kill(id));
     fs::rename(root.join("data/cluster"), &secrets).unwrap();
@@ -83,6 +85,28 @@ async fn replacing_every_disk_in_turn_loses_no_image() {
     }
 }
 
+/// Sends a membership change to node `id` without the checks of `client`. Returns the response's status and body.
+async fn post_change(cluster: &TestCluster, id: u16, change: Value) -> (u16, String) {
+    let request = testkit::http::client().post(cluster.url(id) + route::MEMBERS).body(change.to_string());
+    let response = request.bearer_auth(cluster.admin_token().secret()).send().await.unwrap();
+    (response.status().as_u16(), response.text().await.unwrap())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_accepts_a_removal_if_any_remaining_member_has_the_images() {
+    let _shared = testkit::HOST_LOCK.read().await;
+    let mut fixture = start_with_shared_images(2).await;
+    let cluster = &mut fixture.cluster;
+    cluster.stop(3).await;
+    // Without its disk, node 1 can neither read the images nor copy them.
+    fs::rename(cluster.blob_disk(1), cluster.directory().join("unmounted")).unwrap();
+    cluster.wait_until_stable().await;
+    let (status, body) = post_change(cluster, 1, json!({"change": "remove", "node": 3})).await;
+    assert_eq!(status, 200, "{body}");
+    let (status, body) = post_change(cluster, 1, json!({"change": "remove", "node": 2})).await;
+    assert!(status == 409 && body.contains("only copy"), "{body}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn member_with_the_only_copies_is_removed_only_with_force() {
     let _shared = testkit::HOST_LOCK.read().await;
@@ -99,6 +123,17 @@ async fn member_with_the_only_copies_is_removed_only_with_force() {
     assert_eq!(cloud_node(cluster, "ready 1 --skip-images").0, 0);
     let (code, _, stderr) = cluster.run_client("members remove 3 --wait 1s").await;
     assert!(code == 1 && stderr.contains("node 3 may hold the only copy") && stderr.contains("--force"), "{stderr}");
+
+    // Each node makes the check too, whether it is the coordinator or forwards the change.
+    for id in 1..=2 {
+        for change in [
+            json!({"change": "remove", "node": 3}),
+            json!({"change": "replace", "node": 3, "address": cluster.http_address(3).to_string()}),
+        ] {
+            let (status, body) = post_change(cluster, id, change).await;
+            assert!(status == 409 && body.contains("--force") && body.contains(route::ALLOW_IMAGE_LOSS), "{body}");
+        }
+    }
 
     change_membership(cluster, "members remove 3 --force").await;
     let output = wait_until_ready(cluster).await;

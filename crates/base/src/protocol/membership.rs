@@ -18,6 +18,8 @@ pub mod route {
     pub const MEMBERS: &str = "/api/v1/cluster/members";
     /// Request header: the change applies only to the membership with this [`commit`](super::MemberList::commit).
     pub const IF_MEMBERSHIP: &str = "x-if-membership";
+    /// Request header: with `true`, a member may leave although it may hold the only copy of an image.
+    pub const ALLOW_IMAGE_LOSS: &str = "x-allow-image-loss";
 }
 
 /// Maximum timeout for a new member to catch up, in milliseconds: one hour.

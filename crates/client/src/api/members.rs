@@ -34,6 +34,13 @@ const MAX_PRECONDITION_ATTEMPTS: usize = 3;
 
 const MEMBERSHIP_CHANGE: CallKind<'_> = CallKind::Write { advice: "check `client members`" };
 
+/// Whether a change may discard the only copy of a stored image.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ImageLoss {
+    Rejected,
+    Allowed,
+}
+
 impl Cluster {
     /// Returns the leader's view of the membership or, if there is no leader, the most recent view of any node.
     ///
@@ -58,7 +65,8 @@ impl Cluster {
     /// Changes the current membership and waits for completion.
     ///
     /// # Errors
-    /// Fails with [`ProblemCode::Conflict`] if the change is not currently allowed.
+    /// Fails with [`ProblemCode::Conflict`] if the change is not currently allowed, e.g. because the node may hold the
+    /// only copy of a stored image.
     pub async fn change_members(
         &self,
         change: &MembershipChangeRequest,
@@ -79,13 +87,36 @@ impl Cluster {
         seen: &MemberList,
         change: &MembershipChangeRequest,
     ) -> Result<MembershipChangeResponse, ClientError> {
+        self.run_change(seen, change, ImageLoss::Rejected).await
+    }
+
+    /// Like [`change_members_from`](Self::change_members_from), but also replaces or removes a node that may hold the
+    /// only copy of a stored image.
+    ///
+    /// # Errors
+    /// Fails with [`ProblemCode::Conflict`] if the change is not allowed for another reason.
+    pub async fn force_change_members_from(
+        &self,
+        seen: &MemberList,
+        change: &MembershipChangeRequest,
+    ) -> Result<MembershipChangeResponse, ClientError> {
+        self.run_change(seen, change, ImageLoss::Allowed).await
+    }
+
+    async fn run_change(
+        &self,
+        seen: &MemberList,
+        change: &MembershipChangeRequest,
+        image_loss: ImageLoss,
+    ) -> Result<MembershipChangeResponse, ClientError> {
         let body = http::to_json(change)?;
         let mut expected_commit = seen.commit;
         let mut attempts = 0;
         let mut may_be_applied = false;
         loop {
             attempts += 1;
-            let LeaderCallFailure { error, outcome_unknown } = match self.send_change(&body, expected_commit).await {
+            let result = self.send_change(&body, expected_commit, image_loss).await;
+            let LeaderCallFailure { error, outcome_unknown } = match result {
                 Ok(response) => return Ok(response),
                 Err(failure) => failure,
             };
@@ -119,11 +150,13 @@ impl Cluster {
         &self,
         body: &[u8],
         expected_commit: u64,
+        image_loss: ImageLoss,
     ) -> Result<MembershipChangeResponse, LeaderCallFailure> {
         let build_request = |node_url: &str| {
             self.unsigned_request(Method::POST, &format!("{node_url}{}", route::MEMBERS))
                 .header("content-type", "application/json")
                 .header(route::IF_MEMBERSHIP, expected_commit)
+                .header(route::ALLOW_IMAGE_LOSS, if image_loss == ImageLoss::Allowed { "true" } else { "false" })
                 .body(body.to_vec())
         };
         self.run_attempts(MEMBERSHIP_CHANGE.guard(), Hedging::Never, build_request, http::read_json).await

@@ -18,17 +18,17 @@ pub async fn members(node: web::Data<Node>) -> Result<HttpResponse, ApiError> {
 
 /// Add, replace or remove a member
 ///
-/// The response is sent once the change is complete and any new member has caught up on the log. Unlike
-/// `client members`, this endpoint does not check that another member has every stored image, so replacing or removing
-/// a node can discard the only copy. First wait until `GET /api/v1/kept/status` on a remaining member reports
-/// `is_current` and no `missing` images, or run `cloud-node ready`.
+/// The response is sent once the change is complete and any new member has caught up on the log. Replacing or removing
+/// a node fails with `conflict` if that node may hold the only copy of a stored image.
 #[utoipa::path(post, path = route::MEMBERS, operation_id = "change_members", tag = "cluster", security(("admin_token" = [])),
     params(("x-if-membership" = Option<u64>, Header,
-        description = "Apply the change only if the member list still has this `commit`, so that a late copy changes nothing")),
+        description = "Apply the change only if the member list still has this `commit`, so that a late copy changes nothing"),
+        ("x-allow-image-loss" = Option<bool>, Header,
+        description = "Replace or remove the node even if it may hold the only copy of a stored image")),
     request_body = MembershipChangeRequest,
     responses(
         (status = 200, description = "The change is complete", body = MembershipChangeResponse),
-        (status = 412, description = "`conflict`: the `X-If-Membership` precondition failed", body = ProblemDetails,
+        (status = 412, description = "`conflict`: the `X-If-Membership` precondition failed, or the membership changed during the request", body = ProblemDetails,
             content_type = "application/problem+json"),
         MembershipErrors,
     ))]
@@ -38,7 +38,20 @@ pub async fn change(
     change: SmallJsonBody<MembershipChangeRequest>,
 ) -> Result<HttpResponse, ApiError> {
     let expected_commit = parse_precondition(&request)?;
-    Ok(HttpResponse::Ok().json(node.membership.change(change.0, expected_commit).await?))
+    let response = if allows_image_loss(&request)? {
+        node.membership.change(change.0, expected_commit).await?
+    } else {
+        node.membership.change_unless_images_are_lost(&node.kept, change.0, expected_commit).await?
+    };
+    Ok(HttpResponse::Ok().json(response))
+}
+
+fn allows_image_loss(request: &HttpRequest) -> Result<bool, ApiError> {
+    let Some(value) = request.headers().get(route::ALLOW_IMAGE_LOSS) else { return Ok(false) };
+    value.to_str().unwrap_or_default().parse().map_err(|_| {
+        let detail = format!("{} is not a Boolean; hint: pass `true`, or omit the header", route::ALLOW_IMAGE_LOSS);
+        ApiError::new(ProblemCode::BadRequest, detail)
+    })
 }
 
 fn parse_precondition(request: &HttpRequest) -> Result<Option<u64>, ApiError> {

@@ -1,5 +1,5 @@
 //! Lists the members, and forwards membership changes to the leader. `core::membership` decides which changes are
-//! allowed, and `member_changes.rs` executes them.
+//! allowed, and `member_changes.rs` executes them. `member_images.rs` first checks that no image is lost.
 //!
 //! # Replacing a node
 //!
@@ -322,7 +322,7 @@ impl MembershipService {
     }
 
     /// Returns an error if too many members have lost their data to form a quorum, so that no change can ever commit.
-    fn quorum_loss_error(&self) -> Option<ProblemDetails> {
+    pub(super) fn quorum_loss_error(&self) -> Option<ProblemDetails> {
         let lost = lost_majority(&self.links, &self.ledger.raft, &self.ledger.shared);
         if lost.is_empty() {
             return None;
@@ -337,7 +337,7 @@ impl MembershipService {
     }
 
     /// Handshakes with the node at `addresses` to learn its identity.
-    async fn identify_peer(
+    pub(super) async fn identify_peer(
         &self,
         node: NodeId,
         addresses: &MemberAddresses,
@@ -420,7 +420,9 @@ struct ConditionalChange {
 }
 
 /// Runs a step of the current request, unless the request may have waited through a pause.
-async fn unless_stale<T>(step: impl Future<Output = Result<T, ProblemDetails>>) -> Result<T, ProblemDetails> {
+pub(super) async fn unless_stale<T>(
+    step: impl Future<Output = Result<T, ProblemDetails>>,
+) -> Result<T, ProblemDetails> {
     reject_if_stale()?;
     let outcome = step.await;
     if outcome.is_err() {
@@ -441,7 +443,7 @@ fn reject_if_stale() -> Result<(), ProblemDetails> {
 }
 
 /// Rejects a change that is meant for another membership.
-fn check_precondition(if_membership: Option<u64>, membership: &Membership) -> Result<(), ProblemDetails> {
+pub(super) fn check_precondition(if_membership: Option<u64>, membership: &Membership) -> Result<(), ProblemDetails> {
     if if_membership.is_none_or(|commit| commit == membership.log_length) {
         return Ok(());
     }

@@ -8,6 +8,7 @@ mod inbox;
 mod join;
 mod ledger;
 pub mod member_changes;
+mod member_images;
 mod member_moves;
 mod members;
 mod node_handle;

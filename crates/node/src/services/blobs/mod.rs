@@ -28,6 +28,7 @@ mod disk_guard;
 mod download;
 mod gc;
 mod key_sync;
+mod last_copies;
 mod layout;
 mod lost;
 mod maintenance;

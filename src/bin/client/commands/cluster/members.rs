@@ -116,7 +116,8 @@ pub async fn run(arguments: &MembersArguments, target: &ClusterConnectionArgumen
     let cluster = target.open_with_default_timeout(catch_up_timeout + 2 * MEMBERSHIP_CHANGE_TIMEOUT)?;
     let before = cluster.members().await?;
 
-    // Without `--force`, a node may leave only when it does not hold the last copy of any image.
+    // Without `--force`, a node may leave only when it does not hold the last copy of any image. The cluster
+    // checks that too, but does not wait for the copies, and nodes before release 0.9.0 do not check at all.
     match command {
         MembersSubcommand::Replace { member, force: false } => {
             ensure_other_copies(&cluster, member.node, member.wait).await?;
@@ -125,9 +126,20 @@ pub async fn run(arguments: &MembersArguments, target: &ClusterConnectionArgumen
         _ => {}
     }
 
+    let is_forced = matches!(
+        command,
+        MembersSubcommand::Replace { force: true, .. } | MembersSubcommand::Remove { force: true, .. }
+    );
+    let change = async {
+        if is_forced {
+            cluster.force_change_members_from(&before, &request).await
+        } else {
+            cluster.change_members_from(&before, &request).await
+        }
+    };
     // `print_progress` never returns, so it runs until the change has finished.
     let response = tokio::select! {
-        response = cluster.change_members_from(&before, &request) => response?,
+        response = change => response?,
         never = print_progress(&cluster, request.node) => match never {},
     };
     notify(&response.done);
