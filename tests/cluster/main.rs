@@ -27,6 +27,7 @@ mod raft;
 mod ready_command;
 mod rights;
 mod secret_bundles;
+mod secret_sync;
 mod share_links;
 mod standby;
 mod windows_pipes;

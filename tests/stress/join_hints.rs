@@ -45,7 +45,7 @@ const CASES: &[(&[&str], Step, &str, Step)] = &[
     (&[JOIN, CLIENT_JOIN], Scene::save_code_openly, "run `", Scene::run_in_shell),
     (&[JOIN, CLIENT_JOIN], |s| s.code = s.server.retry("cloud-node code --for 1ms"), "run `", Scene::run_on_server),
     (&[JOIN, CLIENT_JOIN], |s| _ = s.server.retry("cloud-node code --revoke"), "run `", Scene::run_on_server),
-    (&[JOIN, CLIENT_JOIN], |s| _ = s.server.retry("cloud-node key new-token"), "copy the current admin.token to every server, then run `", Scene::run_on_server),
+    (&[JOIN, CLIENT_JOIN], |s| _ = s.server.retry("cloud-node key new-token"), "run `", Scene::run_on_server),
     (&[JOIN, CLIENT_JOIN], Scene::change_authority, "ask for a new code", Scene::copy_code),
     (&[JOIN, CLIENT_JOIN], |s| s.server.kill(), "check that the cluster is running", Scene::start_server),
     (&[CLIENT_JOIN], |s| s.run_and_stop(JOIN), "start the stopped nodes with `", |s| s.computer.start(&s.quoted().replace('N', "2"), "")),

@@ -5,7 +5,8 @@
 //! `node_lifecycle`, `failure_injection`, `job_placement`, `log_compaction` and `blob_lifecycle`. The others use plain method
 //! calls: the replicated state (`ledger`), the job queue (`job_admission`, `job_scheduler`), network fault injection
 //! (`network_faults`), membership changes (`membership`), write batching (`group_commit`), leader redirects
-//! (`leader_redirect`), disk reserves (`disk_headroom`) and load measurement (`service_time`, `external_load`).
+//! (`leader_redirect`), disk reserves (`disk_headroom`), the admin token and key retirements (`secret_sync`) and load
+//! measurement (`service_time`, `external_load`).
 
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
@@ -28,4 +29,5 @@ pub mod membership;
 pub mod network_faults;
 pub mod node_lifecycle;
 pub mod pause_detector;
+pub mod secret_sync;
 pub mod service_time;

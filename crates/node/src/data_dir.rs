@@ -7,6 +7,7 @@
 //!   node.toml       the identity: format number, node ID and incarnation
 //!   raft/           Raft log and snapshots
 //!   raft.begun      marks that the node has voted; if its log is then empty, the log was lost
+//!   secrets/        the newest admin token that the node knows, and the keys that were retired before version 14
 //!   old-copy.toml   marks the data as stale (it lacks acknowledged entries), which keeps the node out of the cluster
 //! ```
 
@@ -40,6 +41,7 @@ const LEGACY_FORMAT: u32 = 5;
 const LOCK_FILE: &str = "lock";
 const IDENTITY_FILE: &str = "node.toml";
 const RAFT_DIRECTORY: &str = "raft";
+const SECRETS_DIRECTORY: &str = "secrets";
 const STALE_MARKER_FILE: &str = "old-copy.toml";
 
 /// How much of the lock file is read to get the PID.
@@ -49,8 +51,16 @@ const MAX_PID_BYTES: u64 = 16;
 pub(crate) const UNKNOWN_PID: &str = "?";
 
 /// Every entry that a node creates in its directory.
-const KNOWN_ENTRIES: [&str; 7] =
-    [LOCK_FILE, IDENTITY_FILE, "node.toml.new", RAFT_DIRECTORY, "raft.begun", STALE_MARKER_FILE, "old-copy.toml.new"];
+const KNOWN_ENTRIES: [&str; 8] = [
+    LOCK_FILE,
+    IDENTITY_FILE,
+    "node.toml.new",
+    RAFT_DIRECTORY,
+    "raft.begun",
+    SECRETS_DIRECTORY,
+    STALE_MARKER_FILE,
+    "old-copy.toml.new",
+];
 
 /// An open data directory. Its lock is released on drop or when the process exits.
 #[derive(Debug)]
@@ -343,6 +353,11 @@ impl DataDir {
 
     pub(crate) fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Returns the directory in which the node records what it knows about the cluster's secrets.
+    pub(crate) fn secrets(&self) -> PathBuf {
+        self.path.join(SECRETS_DIRECTORY)
     }
 
     /// Returns the directory of the Raft log and snapshots.

@@ -162,14 +162,14 @@ enum ClusterKeySubcommand {
         #[arg(value_name = "DIR")]
         source: std::path::PathBuf,
     },
-    /// Retire an old key; images encrypted with it can no longer be opened
+    /// Retire an old key on every member; images encrypted with it can no longer be opened
     Retire {
         /// Key ID, as shown by `cloud-node key list`
         id: KeyId,
     },
     /// List the keys with their ID, state (current, old or retired) and creation date
     List,
-    /// Create a new admin token, invalidating the old one and all read-only tokens
+    /// Replace the admin token on every member, invalidating its join code and read-only tokens
     NewToken,
 }
 

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::secret_sync::{RetirementCounts, TokenHistory};
 use crate::id::{ImageId, KeyId, hexadecimal_id};
 
 /// Chunk size for blob transfers between nodes, in bytes.
@@ -98,7 +99,7 @@ pub struct LostShare {
     pub images: Vec<ImageId>,
 }
 
-/// A node-to-node request for blobs. Nodes also use it to exchange cluster keys.
+/// A node-to-node request for blobs. Nodes also use it to exchange cluster keys and the admin token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "KeptRequest")]
 pub enum BlobRequest {
@@ -116,6 +117,10 @@ pub enum BlobRequest {
     /// Several `Piece` requests in one, each given as a blob and a byte offset. A request names at most
     /// [`MAX_BATCH_BLOBS`] blobs, and their chunks total at most [`CHUNK_BYTES`].
     Pieces(Vec<(BlobRef, u64)>),
+    /// Like `Keys`, but also requests the retirements. Sent from `ClusterVersion::SECRET_SYNC`.
+    KeysAndRetirements { current: KeyId },
+    /// Requests the receiver's admin token. Sent from `ClusterVersion::SECRET_SYNC`.
+    AdminToken,
 }
 
 /// The response to a [`BlobRequest`].
@@ -139,6 +144,13 @@ pub enum BlobResponse {
     },
     /// One result for each requested blob, in order.
     Pieces(Vec<BlobChunk>),
+    /// Like `Keys`, with the retirements that every member follows.
+    KeysAndRetirements {
+        current: String,
+        old: String,
+        retirements: RetirementCounts,
+    },
+    AdminToken(TokenHistory),
 }
 
 /// The result of a request for one chunk.

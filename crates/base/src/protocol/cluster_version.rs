@@ -65,6 +65,8 @@ impl ClusterVersion {
     pub const OWN_IMAGE_EXPIRY: ClusterVersion = ClusterVersion(10);
     /// The first version in which the ledger remembers its latest key-value writes, however old they are.
     pub const WRITE_HISTORY: ClusterVersion = ClusterVersion(13);
+    /// The first version in which members follow each other's admin token and key retirements.
+    pub const SECRET_SYNC: ClusterVersion = ClusterVersion(14);
 }
 
 impl Default for ClusterVersion {

@@ -34,6 +34,7 @@ pub mod placement;
 pub mod problem_details;
 pub mod reported_settings;
 pub mod rights;
+pub mod secret_sync;
 pub mod share_links;
 pub mod sharing_api;
 pub mod state_sync;

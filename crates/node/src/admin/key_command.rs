@@ -10,6 +10,7 @@ use image_cloud_base::config::secrets::key_ring::{self, ClusterKeyState, RetireK
 use image_cloud_base::config::secrets::{AdminToken, SecretsError, bundles};
 use image_cloud_base::config::{ClusterConfig, JoinedNode};
 use image_cloud_base::id::KeyId;
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::terminal::one_line;
 use image_cloud_base::time::format_local;
 
@@ -46,7 +47,6 @@ pub fn rotate(location: &ClusterKeyLocation) -> Result<String, NodeError> {
     );
     let next_steps = publish_keys(location)?;
     text += &next_steps;
-    // `run_key_sync_loop` spreads new keys to the other members, but not retirements.
     text += "Any other member fetches the new key within seconds from a running member that has it. Until then, it \
              rejects images encrypted with that key.\n";
     Ok(text)
@@ -81,7 +81,8 @@ pub fn retire(location: &ClusterKeyLocation, id: KeyId) -> Result<String, NodeEr
     let mut text = match retirement {
         RetireKeyOutcome::Done(archive_path) => format!(
             "Retired cluster key {id}. Images encrypted with it can no longer be opened.\nThe key was moved to {}, \
-             which nodes do not read. Store it elsewhere, or delete it to make the retirement permanent.\n",
+             which nodes do not read. Store it elsewhere, or delete it on every server to make the retirement \
+             permanent.\n",
             one_line(archive_path.display())
         ),
         RetireKeyOutcome::Before => format!("Cluster key {id} is already retired.\n"),
@@ -91,16 +92,16 @@ pub fn retire(location: &ClusterKeyLocation, id: KeyId) -> Result<String, NodeEr
         ClusterKeyLocation::Directory(path) => {
             wait_for_key_caches();
             text += &format_pickup_note(path);
-            text += &format!(
-                "Run `cloud-node key retire {id}` for each node that has its own directory (--data or --secrets).\n"
-            );
         }
         ClusterKeyLocation::Bundles(bundles_dir) => {
             bundles::distribute_keys(bundles_dir)?;
-            text += &format!("Updated the bundles. On each machine, run `cloud-node key retire {id} --secrets DIR`.\n");
+            text += &format!(
+                "Updated the bundles. If the nodes use copies, run `cloud-node key retire {id} --secrets DIR` on one \
+                 machine.\n"
+            );
         }
     }
-    text += "Until then, that node still opens images encrypted with the retired key.\n";
+    text += &format_propagation_note("retire the key for each node that has its own directory");
     Ok(text)
 }
 
@@ -120,20 +121,20 @@ pub fn rotate_admin_token(location: &ClusterKeyLocation) -> Result<String, NodeE
                 "Nodes that use the secrets in {} will pick it up within a second.",
                 one_line(path.display())
             );
-            // Check whether `cloud-node create` or `join` set up these secrets. Each server then has its own copy.
+            // Check whether `cloud-node create` or `join` set up these secrets.
             let config = ClusterConfig { secrets: Some(path.clone()), ..ClusterConfig::default() };
             if JoinedNode::exists(&config) {
-                text += "The other servers accept the old token and join code until you copy admin.token to them. Then \
-                         run `cloud-node code`, and repeat `client join` on each client computer.\n";
+                text += "Run `cloud-node code`, and repeat `client join` on each client computer.\n";
             }
         }
         ClusterKeyLocation::Bundles(bundles_dir) => {
-            text += "Copy admin.token from each bundle to its machine. The node will pick it up within a second:\n";
+            text += "If the nodes use copies of the bundles, copy admin.token from one bundle to a running node:\n";
             for bundle in bundles::rotate_token(bundles_dir)? {
                 let _ = writeln!(text, "  {}", format_copy_instruction(&bundle));
             }
         }
     }
+    text += &format_propagation_note("copy admin.token to every server");
     Ok(text)
 }
 
@@ -179,6 +180,15 @@ fn format_pickup_note(path: &Path) -> String {
     format!(
         "Nodes that use the secrets in {} will pick up the change on their next image job.\n",
         one_line(path.display())
+    )
+}
+
+/// The command cannot know the cluster version, so the note also names the `manual_step` that older clusters need.
+fn format_propagation_note(manual_step: &str) -> String {
+    format!(
+        "The other members follow within seconds, or when they return. If the upgrade to {} is not finished, \
+         {manual_step} instead.\n",
+        ClusterVersion::SECRET_SYNC
     )
 }
 
@@ -241,7 +251,7 @@ mod tests {
         }
         let text = retire(&location, original_key.id()).unwrap().replace(std::path::MAIN_SEPARATOR, "/");
         assert!(text.contains("operator/retired-") && text.contains("delete it"), "{text}");
-        assert!(!text.contains("fetches"), "nodes do not fetch a retirement: {text}");
+        assert!(text.contains("The other members follow"), "{text}");
         let keys = read_cluster_keys(&out.join("node-3/cluster.key")).unwrap();
         assert_eq!((keys.old.len(), keys.retired), (0, [original_key.id()].into()));
         assert!(retire(&location, original_key.id()).unwrap().contains("is already retired"));

@@ -69,7 +69,8 @@ pub(super) fn with_node(
     let [http_socket, peer_socket, _other_http_socket, _other_peer_socket] = sockets;
     let config = &options.config;
     let directory = Arc::new(DataDir::open(&config.node_directory(options.id), options.id).unwrap());
-    let (workers, listeners) = prepare_active_period(&options, vec![http_socket], vec![peer_socket]).unwrap();
+    let (workers, listeners) =
+        prepare_active_period(&options, &directory, vec![http_socket], vec![peer_socket]).unwrap();
     let process = ProcessContext {
         options: options.clone(),
         directory: directory.clone(),
@@ -82,7 +83,7 @@ pub(super) fn with_node(
 
     actix::System::new().block_on(async {
         let network = NodeNetworkStack::open(&options, &directory, &listeners.tls).await.unwrap();
-        let node = start_node(&process, &network, workers, &listeners.http_sockets[0]).unwrap();
+        let node = start_node(&process, &network, workers, &listeners.http.access, &listeners.http_sockets[0]).unwrap();
         check(&process, &listeners.http, node).await;
         network.raft.shutdown().await;
     });

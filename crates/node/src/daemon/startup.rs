@@ -34,7 +34,7 @@ use crate::data_dir::DataDir;
 use crate::http;
 use crate::jobs::WorkerContext;
 use crate::pause;
-use crate::services::Bucket;
+use crate::services::{AdminTokenStore, Bucket};
 use crate::state::ClusterKeyFileCache;
 use crate::supervisor::{Supervisor, install_panic_hook};
 use crate::transport::NodeTlsConfig;
@@ -95,7 +95,7 @@ pub fn run_roaming(mut options: NodeOptions, roaming: &RoamingOptions) -> Result
     // One iteration per active period. After standby or a move, the node starts like a new process.
     loop {
         directory.check_in_place()?;
-        let (worker_context, listeners) = prepare_active_period(&options, http_sockets, peer_sockets)?;
+        let (worker_context, listeners) = prepare_active_period(&options, &directory, http_sockets, peer_sockets)?;
         let http = listeners.http.clone();
         let process = ProcessContext {
             options: options.clone(),
@@ -132,6 +132,7 @@ fn check_config(options: &NodeOptions, joined: Option<&JoinedNode>) -> Result<()
 /// Loads the secrets, and builds what depends on them: the context of the image workers, and the listeners.
 pub(super) fn prepare_active_period(
     options: &NodeOptions,
+    directory: &DataDir,
     http_sockets: Vec<TcpListener>,
     peer_sockets: Vec<TcpListener>,
 ) -> Result<(Arc<WorkerContext>, NodeListeners), NodeError> {
@@ -144,7 +145,7 @@ pub(super) fn prepare_active_period(
 
     let tls = NodeTlsConfig::new(&secrets.credentials)?;
     let certificate = Arc::new(http::ServerCertificate::new(&secrets.credentials)?);
-    let mut http = http_settings(&options.config, node_config, &secrets, &lan_addresses, &certificate)?;
+    let mut http = http_settings(&options.config, node_config, directory, &secrets, &lan_addresses, &certificate)?;
     // A host name can have several sockets, which share the connection limit.
     http.connections = http.connections.div_ceil(http_sockets.len() as u32);
     let lan = lan::bind_listeners(node_config, &lan_addresses, &http, &certificate)?;
@@ -302,6 +303,7 @@ fn run_in_system<T: 'static>(task: impl Future<Output = Result<T, NodeError>> + 
 fn http_settings(
     config: &ClusterConfig,
     node: &ConfiguredNode,
+    directory: &DataDir,
     secrets: &NodeSecrets,
     lan_addresses: &[IpAddr],
     certificate: &Arc<http::ServerCertificate>,
@@ -327,10 +329,7 @@ fn http_settings(
     let connections = fd_limit::connection_limit(config.http.connections) / listener_count;
     let access = http::HttpAccessPolicy {
         cluster: credentials.cluster.clone(),
-        token: Arc::new(http::AdminTokenFile::new(
-            config.secrets_directory().join(ADMIN_TOKEN_FILE),
-            admin_token.clone(),
-        )),
+        token: Arc::new(AdminTokenStore::open(config.secrets_directory(), directory.secrets(), admin_token.clone())),
         token_file: displayed_token_path,
         every_call: auth_required,
         hosts,

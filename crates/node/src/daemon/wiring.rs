@@ -43,12 +43,12 @@ use crate::actor::node_core::{NodeCore, NodeCoreInput, NodeCoreSettings};
 use crate::actor::{NodeActor, NodeActorComponents};
 use crate::admin::NodeError;
 use crate::data_dir::DataDir;
-use crate::http::{self, HttpListener};
+use crate::http::{self, HttpAccessPolicy, HttpListener};
 use crate::jobs::{JobQueue, WorkerContext, start_pool};
 use crate::raft::{RaftError, RaftNode};
 use crate::services::{
-    BlobDiskGuard, BlobService, BlobStore, Bucket, HELD_REQUEST_PERMITS, LedgerService, MembershipService, Node,
-    RequestLimits, RightsService,
+    BlobDiskGuard, BlobService, BlobStore, Bucket, ClusterKeyPaths, ClusterKeyStore, HELD_REQUEST_PERMITS,
+    LedgerService, MembershipService, Node, RequestLimits, RightsService, SecretStores,
 };
 use crate::state::SharedNodeState;
 use crate::supervisor::{Supervisor, essential};
@@ -122,7 +122,7 @@ pub async fn run_member(
     log_start(&process, &http_sockets[0], &http, &lan)?;
 
     let network = NodeNetworkStack::open(&process.options, &process.directory, &tls).await?;
-    let node = Arc::new(start_node(&process, &network, worker_context, &http_sockets[0])?);
+    let node = Arc::new(start_node(&process, &network, worker_context, &http.access, &http_sockets[0])?);
     let peer_server = build_peer_server(&network, &node, tls);
     let peer_listener = serve_peers(&peer_server, peer_sockets)?;
     let tasks = start_tasks(&process, &network, &node, peer_listener, reloader);
@@ -216,6 +216,7 @@ pub(super) fn start_node(
     process: &ProcessContext,
     network: &NodeNetworkStack,
     worker_context: Arc<WorkerContext>,
+    access: &HttpAccessPolicy,
     http_socket: &TcpListener,
 ) -> Result<Node, NodeError> {
     let NodeOptions { config, seed, place, .. } = &process.options;
@@ -238,7 +239,8 @@ pub(super) fn start_node(
         first_nodes: configured_nodes.iter().map(|node| node.id).collect(),
         lost_after: unreachable_timeout(&config.election),
     };
-    let blobs = build_blob_service(process, peers, &ledger, &worker_context)?;
+    let secrets = build_secret_stores(process, &worker_context, access);
+    let blobs = build_blob_service(process, peers, &ledger, secrets)?;
     let service_seed = seed.wrapping_add(SERVICE_SEED_OFFSET) ^ member.incarnation.0;
     Ok(Node {
         membership: MembershipService {
@@ -297,12 +299,28 @@ pub(super) fn build_core(now: time::MonotonicTime, options: &NodeOptions, settin
     NodeCore::new(now, options.seed, settings).with_heartbeat_timer(heartbeat_interval, heartbeat_phase)
 }
 
+fn build_secret_stores(
+    process: &ProcessContext,
+    worker_context: &WorkerContext,
+    access: &HttpAccessPolicy,
+) -> SecretStores {
+    let NodeOptions { id, config, .. } = &process.options;
+    let paths = ClusterKeyPaths {
+        supplied: config.secrets_directory(),
+        // `rescue` and `reset` replace the node's directory, and the spare may hold the last copy of a key.
+        spare: config.data.join(format!("keys-{id}-{}", access.cluster)),
+        own_records: process.directory.secrets(),
+    };
+    let keys = ClusterKeyStore::open(worker_context.keys.clone(), paths);
+    SecretStores { keys: Arc::new(keys), admin_token: access.token.clone() }
+}
+
 /// Builds the service for blobs, the stored image files. The configuration calls them `kept`.
 fn build_blob_service(
     process: &ProcessContext,
     peers: &PeerPool,
     ledger: &LedgerService,
-    worker_context: &WorkerContext,
+    secrets: SecretStores,
 ) -> Result<Arc<BlobService>, NodeError> {
     let config = &process.options.config;
     let max_blob_bytes = config.limits.sealed_mib * MIB + BLOB_OVERHEAD_BYTES;
@@ -311,7 +329,7 @@ fn build_blob_service(
         BlobStore { directory: config.blob_directory(), reserved: config.limits.kept_free_mib * MIB },
         peers.clone(),
         ledger.clone(),
-        worker_context.keys.clone(),
+        secrets,
         max_blob_bytes,
         max_user_bytes,
     );
@@ -362,6 +380,7 @@ fn start_tasks(
     let local_member = directory.member();
     let blobs_for_repair = node.kept.clone();
     let blobs_for_key_sync = node.kept.clone();
+    let blobs_for_token_sync = node.kept.clone();
 
     let heartbeats = heartbeats::send_heartbeats(node.clone(), heartbeat_settings(config));
     let persist_version =
@@ -378,6 +397,7 @@ fn start_tasks(
         ("member list", joined_node::save_memberships(options.clone(), local_member, raft.memberships()).boxed()),
         ("blob repair", async move { blobs_for_repair.run_resync_loop().await }.boxed()),
         ("key sync", async move { blobs_for_key_sync.run_key_sync_loop().await }.boxed()),
+        ("token sync", async move { blobs_for_token_sync.run_token_sync_loop().await }.boxed()),
         ("housekeeping", housekeeping.boxed()),
     ];
     tasks.into_iter().map(|(name, task)| spawn_essential(name, task, raft)).collect()

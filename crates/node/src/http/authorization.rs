@@ -19,10 +19,9 @@ use image_cloud_base::protocol::invitation::CertificateFingerprint;
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::{backup, job, membership, sharing_api};
 
-use super::admin_token::AdminTokenFile;
 use super::error::ApiError;
 use super::signature_auth;
-use crate::services::Node;
+use crate::services::{AdminTokenStore, Node};
 
 /// The credentials that a route requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,7 +64,7 @@ pub enum SignatureCheckStage {
 pub(crate) struct HttpAccessPolicy {
     /// The cluster name from the CA certificate.
     pub cluster: String,
-    pub token: Arc<AdminTokenFile>,
+    pub token: Arc<AdminTokenStore>,
     /// Path of the token file, as shown in error messages.
     pub token_file: String,
     /// Whether every non-public route requires a token or a user's signature. If false, only admin routes require the
@@ -120,8 +119,7 @@ impl HttpAccessPolicy {
         }
         let detail = format!(
             "invalid admin token for this cluster; hint: pass --admin-token-file with a copy of this server's \
-             {file}; after `cloud-node key new-token`, copy the new file to every server and run `client \
-             join` with a new code on the other computers"
+             {file}; after `cloud-node key new-token`, copy the new file, or run `client join` with a new code"
         );
         Err(ApiError::new(presented.code_if_invalid, detail))
     }

@@ -14,8 +14,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use actix_web::{HttpRequest, HttpResponse, web};
-use image_cloud_base::config::secrets::has_ca_key;
 use image_cloud_base::config::secrets::shared_files::{self, CLIENT_FILES, NODE_FILES};
+use image_cloud_base::config::secrets::{ADMIN_TOKEN_FILE, AdminToken, has_ca_key};
 use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::join::{
@@ -155,7 +155,7 @@ pub async fn join(
         guess_limiter.try_record_guess(now())?;
     }
     // This check precedes the read barrier, so that a code of another admin token is reported even without a quorum.
-    reject_code_of_other_token(&node, &access, &secret)?;
+    reject_code_of_other_token(&node, &access.token.reload(), &secret)?;
     node.ledger.read_barrier().await.map_err(|mut problem| {
         problem.detail += "; hint: start the stopped nodes with `cloud-node N` on their computers, and try again";
         problem
@@ -169,12 +169,15 @@ pub async fn join(
 
     let directory = access.token.directory();
     let is_node = joining_node.is_some();
-    let secrets = match spawn_blocking(move || read_secrets(&directory, is_node)).await {
+    let mut secrets = match spawn_blocking(move || read_secrets(&directory, is_node)).await {
         Ok(read_result) => read_result?,
         Err(error) => return Err(ApiError::new(ProblemCode::Internal, error.to_string())),
     };
     // Check again: the token may have been replaced meanwhile, or the code may only now have reached this node.
-    reject_code_of_other_token(&node, &access, &secret)?;
+    let token = access.token.reload();
+    reject_code_of_other_token(&node, &token, &secret)?;
+    // A read-only directory may hold a replaced token.
+    secrets.insert(ADMIN_TOKEN_FILE.to_owned(), token.secret().to_owned());
 
     let assigned_id = match &joining_node {
         Some(joining_node) => Some(node.admit_joining_node(joining_node).await?),
@@ -199,13 +202,12 @@ fn invalid_code_error(expires_at: UnixMillis, cluster_time: UnixMillis) -> ApiEr
     ApiError::new(ProblemCode::Denied, detail)
 }
 
-/// Rejects a code that was issued under another admin token. The code is compared with the token file, not with the
-/// cached token, because the file is what the joining computer would receive.
-fn reject_code_of_other_token(node: &Node, access: &HttpAccessPolicy, secret: &str) -> Result<(), ApiError> {
-    if node.is_code_of_other_token(secret, &access.token.reload()) {
+/// Rejects a code that was not issued under `token`, which the joining computer would receive.
+fn reject_code_of_other_token(node: &Node, token: &AdminToken, secret: &str) -> Result<(), ApiError> {
+    if node.is_code_of_other_token(secret, token) {
         let detail = format!(
-            "the join code was issued under a different admin token than that of node {}; hint: copy the current \
-             admin.token to every server, then run `cloud-node code` on one of them for a new code",
+            "the join code was issued under a different admin token than that of node {}; hint: run \
+             `cloud-node code` on a server for a new code",
             node.shared.node()
         );
         return Err(ApiError::new(ProblemCode::Denied, detail));

@@ -56,13 +56,14 @@ mod tests {
     use rustls::pki_types::CertificateDer;
 
     use super::*;
-    use crate::http::AdminTokenFile;
+    use crate::services::AdminTokenStore;
 
     /// A loopback URL would point a LAN client at its own machine.
     #[test]
     fn lan_clients_never_get_loopback_urls() {
         let url_for = |lan_addresses: Vec<IpAddr>, url: &str| {
-            let token = Arc::new(AdminTokenFile::new(PathBuf::new(), AdminToken::generate().unwrap()));
+            let token =
+                Arc::new(AdminTokenStore::open(PathBuf::new(), PathBuf::new(), AdminToken::generate().unwrap()));
             let ca_fingerprint = CertificateFingerprint::from_certificate(&CertificateDer::from(vec![7]));
             let (cluster, token_file) = (String::new(), String::new());
             let access = HttpAccessPolicy {

@@ -2,7 +2,6 @@
 //!
 //! Each handler parses the request, calls the corresponding [`Node`] service and encodes the response.
 
-mod admin_token;
 mod announcements;
 mod authorization;
 mod backup;
@@ -50,7 +49,6 @@ use std::time::Duration;
 use actix_web::middleware::from_fn;
 use actix_web::{App, web};
 
-pub(crate) use admin_token::AdminTokenFile;
 pub(crate) use authorization::HttpAccessPolicy;
 pub use openapi::openapi_json;
 pub(crate) use server::RunningHttpServer;

@@ -10,9 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use image_cloud_base::config::secrets::{
-    CLUSTER_KEY_FILE, ClusterKeyRing, OLD_KEYS_FILE, SecretsError, key_ring, read_cluster_keys,
+    CLUSTER_KEY_FILE, ClusterKeyRing, OLD_KEYS_FILE, SecretsError, read_cluster_keys,
 };
-use image_cloud_base::id::KeyId;
 use image_cloud_base::platform::fs::{FileVersion, file_version};
 use image_cloud_base::time::{self, MonotonicTime};
 use image_cloud_image::{ClusterKey, ImageError, ImageKeyWrap, KeyRing, SealedImageHeader};
@@ -29,13 +28,13 @@ pub(crate) const KEY_CACHE_TTL: Duration = Duration::from_millis(100);
 /// of the cost of a view, so views accept keys checked within [`KEY_CACHE_TTL`].
 #[derive(Debug)]
 pub(crate) struct ClusterKeyFileCache {
-    directory: PathBuf,
     cached: Mutex<CachedClusterKeys>,
 }
 
 /// The cached keys and the stamps of the two key files that they were read from.
 #[derive(Debug)]
 struct CachedClusterKeys {
+    directory: PathBuf,
     checked_at: MonotonicTime,
     stamps: [FileChangeStamp; 2],
     /// The stamps at the last failed reload, so that the same error is not logged again.
@@ -73,9 +72,19 @@ impl ClusterKeyFileCache {
     pub fn open(directory: &Path) -> Result<ClusterKeyFileCache, SecretsError> {
         let checked_at = time::now();
         let stamps = FileChangeStamp::stat_key_files(directory);
+        let ring = Arc::new(read_ring(directory)?);
         let cached =
-            CachedClusterKeys { checked_at, stamps, failed_stamps: None, ring: Arc::new(read_ring(directory)?) };
-        Ok(ClusterKeyFileCache { directory: directory.to_owned(), cached: Mutex::new(cached) })
+            CachedClusterKeys { directory: directory.to_owned(), checked_at, stamps, failed_stamps: None, ring };
+        Ok(ClusterKeyFileCache { cached: Mutex::new(cached) })
+    }
+
+    /// Reads the keys from `directory` from now on.
+    pub fn use_directory(&self, directory: &Path) {
+        let mut cached = self.cached.lock();
+        if cached.directory != directory {
+            directory.clone_into(&mut cached.directory);
+            cached.reload(FileChangeStamp::stat_key_files(directory));
+        }
     }
 
     /// Returns the keys currently on disk. If they are unreadable, logs the error once and returns the previous keys.
@@ -101,47 +110,41 @@ impl ClusterKeyFileCache {
         }
         cached.checked_at = now;
         // Stat the files before reading them, so that the next check detects a concurrent change.
-        let stamps = FileChangeStamp::stat_key_files(&self.directory);
+        let stamps = FileChangeStamp::stat_key_files(&cached.directory);
         if stamps != cached.stamps {
-            self.reload(&mut cached, stamps);
+            cached.reload(stamps);
         }
         Arc::clone(&cached.ring)
     }
 
-    /// Reads the key files, which now have `stamps`. On failure, the old keys stay, and the next check retries.
-    fn reload(&self, cached: &mut CachedClusterKeys, stamps: [FileChangeStamp; 2]) {
-        match read_ring(&self.directory) {
-            Ok(ring) => {
-                cached.stamps = stamps;
-                cached.failed_stamps = None;
-                log::info!("reloaded the cluster keys; new images are encrypted with key {}", ring.current().id());
-                cached.ring = Arc::new(ring);
-            }
-            Err(error) => {
-                let is_already_logged = cached.failed_stamps == Some(stamps);
-                if !is_already_logged {
-                    cached.failed_stamps = Some(stamps);
-                    log::error!("cannot reload the cluster keys, keeping the current ones: {error}");
-                }
-            }
-        }
-    }
-
-    /// Merges a peer's keys into the local ones, and returns the ID of the current key.
-    ///
-    /// # Errors
-    /// Fails if they are not keys of this cluster, or on an I/O error.
-    pub fn adopt(&self, current: &str, old: &str) -> Result<KeyId, SecretsError> {
-        key_ring::import(&self.directory, current, old)
-    }
-
-    pub(crate) fn directory(&self) -> &Path {
-        &self.directory
+    pub(crate) fn directory(&self) -> PathBuf {
+        self.cached.lock().directory.clone()
     }
 
     /// Returns the key used to seal new images.
     pub fn current(&self) -> ClusterKey {
         self.ring().current().clone()
+    }
+}
+
+impl CachedClusterKeys {
+    /// Reads the key files, which now have `stamps`. On failure, the old keys stay, and the next check retries.
+    fn reload(&mut self, stamps: [FileChangeStamp; 2]) {
+        match read_ring(&self.directory) {
+            Ok(ring) => {
+                self.stamps = stamps;
+                self.failed_stamps = None;
+                log::info!("reloaded the cluster keys; new images are encrypted with key {}", ring.current().id());
+                self.ring = Arc::new(ring);
+            }
+            Err(error) => {
+                let is_already_logged = self.failed_stamps == Some(stamps);
+                if !is_already_logged {
+                    self.failed_stamps = Some(stamps);
+                    log::error!("cannot reload the cluster keys, keeping the current ones: {error}");
+                }
+            }
+        }
     }
 }
 

@@ -40,11 +40,21 @@ impl AdminToken {
     /// Fails if the directory has no token, or on an I/O error.
     pub fn renew(directory: &Path) -> Result<(), SecretsError> {
         let directory = SecretDirectory::open(directory)?;
+        // A running node writes the file too, when it follows another member.
+        let _lock = directory.lock()?;
         // Fail if there is no token to replace.
         directory.existing_path(ADMIN_TOKEN_FILE)?;
         let mut token = AdminToken::generate()?;
         token.0.replace_range(..REPLACEMENT_PREFIX.len(), REPLACEMENT_PREFIX);
-        directory.write(ADMIN_TOKEN_FILE, &token.to_file_contents())
+        token.store(&directory)
+    }
+
+    /// Writes the token to a secrets directory as a single line, so that a shell can substitute the file into a header.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn store(&self, directory: &SecretDirectory) -> Result<(), SecretsError> {
+        directory.write(ADMIN_TOKEN_FILE, &format!("{}\n", self.0))
     }
 
     /// Whether [`renew`](Self::renew) created this token, in release 0.5.0 or later.
@@ -60,7 +70,14 @@ impl AdminToken {
     /// # Errors
     /// Fails if the file is missing, too permissive or malformed.
     pub fn read(path: &Path) -> Result<AdminToken, SecretsError> {
-        parse(&files::read(path)?).ok_or_else(|| SecretsError::NotAToken { path: path.to_owned() })
+        AdminToken::parse(&files::read(path)?).ok_or_else(|| SecretsError::NotAToken { path: path.to_owned() })
+    }
+
+    /// Returns the token in `text`, which must be one line of 64 hexadecimal digits.
+    pub fn parse(text: &str) -> Option<AdminToken> {
+        let digits = text.trim();
+        let is_valid = digits.len() == TOKEN_HEX_LEN && digits.bytes().all(|byte| byte.is_ascii_hexdigit());
+        is_valid.then(|| AdminToken(digits.to_owned()))
     }
 
     /// Derives the read-only token used by monitoring clients such as Prometheus. It needs no storage, and renewing the
@@ -81,15 +98,4 @@ impl AdminToken {
     pub fn matches(&self, candidate: &str) -> bool {
         blake3::hash(candidate.as_bytes()) == blake3::hash(self.0.as_bytes())
     }
-
-    /// Formats the token as a single line, so that a shell can substitute the file into a header.
-    pub(super) fn to_file_contents(&self) -> String {
-        format!("{}\n", self.0)
-    }
-}
-
-fn parse(text: &str) -> Option<AdminToken> {
-    let digits = text.trim();
-    let is_valid = digits.len() == TOKEN_HEX_LEN && digits.bytes().all(|byte| byte.is_ascii_hexdigit());
-    is_valid.then(|| AdminToken(digits.to_owned()))
 }

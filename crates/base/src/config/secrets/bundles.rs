@@ -92,7 +92,7 @@ fn create_operator_bundle(out_dir: &Path) -> Result<SecretDirectory, SecretsErro
 
     let operator = SecretDirectory::create(&path)?;
     operator.write(CLUSTER_KEY_FILE, &cluster_key::generate()?)?;
-    operator.write(ADMIN_TOKEN_FILE, &AdminToken::generate()?.to_file_contents())?;
+    AdminToken::generate()?.store(&operator)?;
     let ca = CertificateAuthority::generate(CertificateValidity::for_ca(now_s()))?;
     ca.store(&operator)?;
     Ok(operator)
@@ -138,7 +138,10 @@ fn apply_retirements(bundle: &SecretDirectory, retired: &BTreeSet<KeyId>) -> Res
 pub fn rotate_token(out_dir: &Path) -> Result<Vec<PathBuf>, SecretsError> {
     AdminToken::renew(&operator_dir(out_dir))?;
     let operator = SecretDirectory::open(&operator_dir(out_dir))?;
-    for_each_bundle(out_dir, |bundle| copy_secret(&operator, bundle, ADMIN_TOKEN_FILE))
+    for_each_bundle(out_dir, |bundle| {
+        let _lock = bundle.lock()?;
+        copy_secret(&operator, bundle, ADMIN_TOKEN_FILE)
+    })
 }
 
 /// Merges the keys of all bundles into the operator's. A node that runs directly on its bundle may have added keys.

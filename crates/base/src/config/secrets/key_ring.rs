@@ -11,9 +11,11 @@
 //! exists so that an accidental retirement can be undone manually.
 //!
 //! Nodes exchange keys with [`import`], which takes the union of two rings and never drops a key. [`retire`] drops a key
-//! from the local ring only. A new key's timestamp is later than all others in its ring, even if the clock
-//! is wrong. The newest unretired key is current, so nodes that have merged their rings agree on the current key.
+//! from the local ring, and other members follow with a [`KeyRingDraft`]. A new key's timestamp is later than all
+//! others in its ring, even if the clock is wrong. The newest unretired key is current, so nodes that have merged their
+//! rings agree on the current key.
 
+mod draft;
 #[cfg(test)]
 mod merge_tests;
 
@@ -25,6 +27,7 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
+pub use self::draft::KeyRingDraft;
 use super::cluster_key::{self, CLUSTER_KEY_FILE, ClusterKeyBytes};
 use super::files::{self, SecretDirectory};
 use super::{SecretsError, read_cluster_key};

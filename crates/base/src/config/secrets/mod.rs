@@ -8,6 +8,7 @@
 //! | `ca.key` | The CA's private key. In a cluster that uses [`bundles`], only the operator has it |
 //! | `node-N.pem`, `node-N.key` | Node N's certificate and private key, for peer and non-loopback client connections |
 //! | `admin.token` | The bearer token for admin requests |
+//! | `token-ranks.json`, `retirements.json` | The order of token replacements and key retirements, which nodes record |
 //!
 //! User keys ([`UserIdentityFile`]) are stored separately, with the same permissions.
 //!
@@ -59,6 +60,8 @@ pub fn disable_core_dumps() {
 /// File name of the cluster CA certificate.
 pub const CA_CERT_FILE: &str = "ca.pem";
 const CA_KEY_FILE: &str = "ca.key";
+/// Name of the file in which nodes record the key retirements that every member follows.
+pub const RETIREMENTS_FILE: &str = "retirements.json";
 
 /// An error loading or updating secrets. Messages never contain secret material.
 #[derive(Debug, Error)]
@@ -182,7 +185,7 @@ pub fn load_or_create_with_addresses(
         directory.write(CLUSTER_KEY_FILE, &cluster_key::generate()?)?;
     }
     if !directory.has(ADMIN_TOKEN_FILE) {
-        directory.write(ADMIN_TOKEN_FILE, &AdminToken::generate()?.to_file_contents())?;
+        AdminToken::generate()?.store(&directory)?;
     }
     // If there is no certificate at all, no node trusts a CA yet, so generate one. This may overwrite a CA key that an
     // interrupted first start left without its certificate.
@@ -252,24 +255,39 @@ pub fn is_bundle(directory: &Path) -> bool {
 
 /// Restores a backup of single-machine secrets, or of the cluster keys alone, into a directory without secrets. The
 /// first node to start creates anything missing. If the directory already has a cluster key, the backup's cluster keys
-/// are merged into it and nothing else is restored.
+/// are merged into it, and only the admin token is restored besides.
 ///
 /// # Errors
 /// Fails if a directory or file is too permissive, corrupt or inaccessible.
 pub fn restore_backup(backup: &Path, destination: &Path) -> Result<(), SecretsError> {
     if destination.join(CLUSTER_KEY_FILE).exists() {
         key_ring::import_directory(destination, backup)?;
-        return Ok(());
+        return restore_admin_token(backup, destination);
     }
     let destination = SecretDirectory::create(destination)?;
     // Write the current key last: its presence marks the directory as complete.
-    for name in [OLD_KEYS_FILE, ADMIN_TOKEN_FILE, CA_KEY_FILE, CA_CERT_FILE, CLUSTER_KEY_FILE] {
+    for name in [OLD_KEYS_FILE, RETIREMENTS_FILE, ADMIN_TOKEN_FILE, CA_KEY_FILE, CA_CERT_FILE, CLUSTER_KEY_FILE] {
         let path = backup.join(name);
         if path.exists() {
             destination.write(name, &(files::read(&path)? + "\n"))?;
         }
     }
     Ok(())
+}
+
+/// Copies the backup's admin token, if it has one. Writes nothing if the token is in place, because the two directories
+/// may be the same read-only bundle.
+fn restore_admin_token(backup: &Path, destination: &Path) -> Result<(), SecretsError> {
+    let path = backup.join(ADMIN_TOKEN_FILE);
+    if !path.exists() {
+        return Ok(());
+    }
+    let token = AdminToken::read(&path)?;
+    let present = AdminToken::read(&destination.join(ADMIN_TOKEN_FILE));
+    if present.is_ok_and(|present| present.matches(token.secret())) {
+        return Ok(());
+    }
+    token.store(&SecretDirectory::open(destination)?)
 }
 
 /// Loads a node's secrets from its bundle without creating anything.

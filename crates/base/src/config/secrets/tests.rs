@@ -329,3 +329,14 @@ fn new_admin_token_reaches_every_bundle() {
         assert_eq!(token(name).secret(), token("operator").secret(), "{name}");
     }
 }
+
+#[test]
+fn restore_installs_the_supplied_token_over_local_secrets() {
+    let root = tempfile::tempdir().unwrap();
+    let [local, supplied] = ["local", "supplied"].map(|name| root.path().join(name));
+    let token = load_or_create(&supplied, NodeId(1)).unwrap().admin_token;
+    restore_backup(&supplied, &local).unwrap();
+    AdminToken::renew(&local).unwrap();
+    restore_backup(&supplied, &local).unwrap();
+    assert!(AdminToken::read(&local.join(ADMIN_TOKEN_FILE)).unwrap().matches(token.secret()));
+}

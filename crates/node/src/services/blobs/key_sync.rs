@@ -1,7 +1,8 @@
 //! Cluster key synchronization: each node regularly merges the key rings of its peers into its own, and does so
 //! immediately if a request needs a key that it lacks.
 //!
-//! A key ring holds the current key, the old keys that still decrypt images, and the IDs of retired keys.
+//! A key ring holds the current key, the old keys that still decrypt images, and the IDs of retired keys. From
+//! [`ClusterVersion::SECRET_SYNC`], the node also follows its peers' retirements.
 //!
 //! The requests are [`BlobRequest`] variants in the released wire format, so the loop runs on [`BlobService`].
 
@@ -10,11 +11,13 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use image_cloud_base::config::secrets::{CLUSTER_KEY_FILE, ClusterKeyRing, SecretsError, key_ring, read_cluster_keys};
+use image_cloud_base::config::secrets::{CLUSTER_KEY_FILE, ClusterKeyRing, SecretsError, read_cluster_keys};
 use image_cloud_base::id::{KeyId, MemberId, NodeId};
 use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_base::protocol::secret_sync::RetirementCounts;
 use image_cloud_base::protocol::status::{NodeHealthWarning, ResourceWarningKind};
 use image_cloud_base::task::spawn_blocking;
 use image_cloud_base::time::{MonotonicTime, now, unix_millis};
@@ -22,11 +25,12 @@ use image_cloud_image::KeyRing;
 use tokio::time::{sleep, timeout};
 
 use super::BlobService;
+use crate::services::secrets::SharedKeys;
 
 const KEY_POLL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Covers opening a connection and one request, at round trips of 1 s.
-const KEY_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const KEY_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// `Retry-After` value for a missing key, in milliseconds: enough to reconnect to a peer on a local network.
 const KEY_RETRY_AFTER_MS: u64 = 250;
@@ -61,13 +65,41 @@ enum KeySearch {
 }
 
 impl BlobService {
-    /// Polls the peers for keys that this node lacks, e.g. after `cloud-node key rotate` on another machine.
+    /// Polls the peers for changes to the keys, e.g. after `cloud-node key rotate` on another machine.
     pub async fn run_key_sync_loop(&self) {
-        loop {
+        tokio::join!(self.start_following_retirements(), self.poll_keys());
+    }
+
+    async fn start_following_retirements(&self) {
+        self.wait_for_secret_sync().await;
+        let keys = self.secrets.keys.clone();
+        let _ = spawn_blocking(move || keys.start_following()).await;
+    }
+
+    /// Resolves once the cluster version lets members follow each other's admin token and key retirements.
+    pub(super) async fn wait_for_secret_sync(&self) {
+        let raft = &self.ledger.raft;
+        let mut raft_updates = raft.views();
+        while raft.cluster_version() < ClusterVersion::SECRET_SYNC {
+            let has_raft_stopped = raft_updates.changed().await.is_err();
+            if has_raft_stopped {
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+
+    async fn poll_keys(&self) {
+        // A node that restarts may have missed a retirement, so only a new node waits.
+        if !self.secrets.keys.is_following() {
             sleep(KEY_POLL_INTERVAL).await;
+        }
+        loop {
+            let keys = self.secrets.keys.clone();
+            let _ = spawn_blocking(move || keys.refresh()).await;
             for peer in self.other_voters() {
                 self.merge_keys_of(peer).await;
             }
+            sleep(KEY_POLL_INTERVAL).await;
         }
     }
 
@@ -84,7 +116,7 @@ impl BlobService {
             let mut merges: FuturesUnordered<_> =
                 self.other_voters().into_iter().map(|peer| self.merge_keys_of(peer)).collect();
             let mut has_failed_merge = false;
-            while !has_key(&self.keys.ring()) {
+            while !has_key(&self.secrets.keys.cache.ring()) {
                 let Some(has_merged) = merges.next().await else {
                     // No voter is left to ask.
                     return if has_failed_merge { KeySearch::Inconclusive } else { KeySearch::AbsentEverywhere };
@@ -112,13 +144,11 @@ impl BlobService {
     /// Fetches and merges the peer's ring. Returns whether this node now has all keys that the peer shares.
     async fn merge_keys_of(&self, member: MemberId) -> bool {
         // `current` may read the key files, so it runs on a blocking thread.
-        let keys = self.keys.clone();
-        let Ok(key_before_merge) = spawn_blocking(move || keys.current().id()).await else { return false };
-        let request = BlobRequest::Keys { current: key_before_merge };
-        let Ok(response) = self.links.blob_request(member, request, KEY_REQUEST_TIMEOUT).await else { return false };
-        let BlobResponse::Keys { current, old } = response else { return false };
-        let keys = self.keys.clone();
-        let Ok(adopted) = spawn_blocking(move || keys.adopt(&current, &old)).await else { return false };
+        let keys = self.secrets.keys.clone();
+        let Ok(key_before_merge) = spawn_blocking(move || keys.cache.current().id()).await else { return false };
+        let Some(peer_keys) = self.request_keys(member, key_before_merge).await else { return false };
+        let keys = self.secrets.keys.clone();
+        let Ok(adopted) = spawn_blocking(move || keys.adopt(&peer_keys)).await else { return false };
         let node = self.ledger.shared.node();
         let peer = member.node;
         let key_after_merge = match adopted {
@@ -144,6 +174,23 @@ impl BlobService {
         true
     }
 
+    async fn request_keys(&self, member: MemberId, current: KeyId) -> Option<SharedKeys> {
+        let request = if self.secrets.keys.is_following() {
+            BlobRequest::KeysAndRetirements { current }
+        } else {
+            BlobRequest::Keys { current }
+        };
+        match self.links.blob_request(member, request, KEY_REQUEST_TIMEOUT).await.ok()? {
+            BlobResponse::Keys { current, old } => {
+                Some(SharedKeys { current, old, retirements: RetirementCounts::new() })
+            }
+            BlobResponse::KeysAndRetirements { current, old, retirements } => {
+                Some(SharedKeys { current, old, retirements })
+            }
+            _ => None,
+        }
+    }
+
     fn clear_key_warning(&self, peer: NodeId, evidence: Evidence) {
         self.key_warnings.lock().remove(&(peer, evidence));
     }
@@ -165,24 +212,22 @@ impl BlobService {
         key_warnings.insert((peer, evidence), KeyWarning { confirmed_at: now(), warning });
     }
 
-    /// Responds to a member whose current key is `peer_key`.
-    pub(super) async fn share_keys(&self, peer: NodeId, peer_key: KeyId) -> BlobResponse {
-        let keys = self.keys.clone();
+    /// Returns the keys for a member whose current key is `peer_key`, unless they are unreadable.
+    pub(super) async fn share_keys(&self, peer: NodeId, peer_key: KeyId) -> Option<SharedKeys> {
+        let keys = self.secrets.keys.clone();
         let node = self.ledger.shared.node();
         let comparison = spawn_blocking(move || {
-            let ring = read_cluster_keys(&keys.directory().join(CLUSTER_KEY_FILE))?;
-            let files = key_ring::export(keys.directory())?;
+            let shared_keys = keys.export()?;
+            let ring = read_cluster_keys(&keys.cache.directory().join(CLUSTER_KEY_FILE))?;
             let warning = describe_missing_key(&ring, node, peer, peer_key);
-            Ok::<_, SecretsError>((files, warning))
+            Ok::<_, SecretsError>((shared_keys, warning))
         });
-        let Ok(read_result) = comparison.await else { return BlobResponse::Missing };
-        let Ok((files, warning)) = read_result else { return BlobResponse::Missing };
+        let Ok(Ok((shared_keys, warning))) = comparison.await else { return None };
         match warning {
             Some(text) => self.raise_key_warning(peer, Evidence::Request, text),
             None => self.clear_key_warning(peer, Evidence::Request),
         }
-        let (current, old) = files;
-        BlobResponse::Keys { current, old }
+        Some(shared_keys)
     }
 
     /// Returns a warning for each reachable peer that lacks this node's current key, or has a key that this node lacks.
@@ -208,7 +253,7 @@ fn describe_missing_key(ring: &ClusterKeyRing, node: NodeId, peer: NodeId, peer_
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::config::secrets::load_or_create;
+    use image_cloud_base::config::secrets::{key_ring, load_or_create};
 
     use super::*;
 

@@ -38,6 +38,7 @@ mod repair;
 mod store;
 #[cfg(test)]
 mod test_fixtures;
+mod token_sync;
 mod uploads;
 mod verify;
 mod warnings;
@@ -74,7 +75,7 @@ pub(crate) use self::monitor::{BlobCounters, BlobReport};
 use self::peers::CHUNK_TIMEOUT;
 pub(crate) use self::store::BlobStoreError;
 use super::ledger::LedgerService;
-use crate::state::ClusterKeyFileCache;
+use super::secrets::SecretStores;
 use crate::transport::PeerPool;
 
 /// Maximum number of chunk requests in flight for all repairs. At the minimum supported bandwidth, they complete within
@@ -99,8 +100,8 @@ pub(crate) struct BlobService {
     /// The connections to the other nodes.
     pub links: PeerPool,
     pub ledger: LedgerService,
-    /// The cluster keys, which are also synchronized between nodes.
-    pub keys: Arc<ClusterKeyFileCache>,
+    /// The cluster keys and the admin token, which are also synchronized between nodes.
+    secrets: SecretStores,
     /// Maximum size of one blob.
     pub most_bytes: u64,
     /// Storage quota per user.
@@ -132,7 +133,7 @@ impl BlobService {
         store: BlobStore,
         peers: PeerPool,
         ledger: LedgerService,
-        keys: Arc<ClusterKeyFileCache>,
+        secrets: SecretStores,
         max_blob_bytes: u64,
         max_user_bytes: u64,
     ) -> BlobService {
@@ -143,7 +144,7 @@ impl BlobService {
             store,
             links: peers,
             ledger,
-            keys,
+            secrets,
             most_bytes: max_blob_bytes,
             most_user_bytes: max_user_bytes,
             transfer_permits: Arc::new(Semaphore::new(MAX_TRANSFERS)),

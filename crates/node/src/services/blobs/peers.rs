@@ -17,6 +17,7 @@ use tokio::sync::Semaphore;
 use super::BlobService;
 use super::backend::BlobBackend;
 use super::store::BlobStoreError;
+use crate::services::secrets::SharedKeys;
 use crate::transport::{PeerPool, RpcError};
 
 /// Timeout for fetching one chunk from a peer.
@@ -146,9 +147,23 @@ impl BlobService {
     pub async fn handle_request(&self, caller: MemberId, request: BlobRequest) -> BlobResponse {
         match request {
             BlobRequest::Take(blob) => self.fetch_upload(caller, blob).await,
-            // A non-member must never receive a rotated key, even if its certificate is valid.
-            BlobRequest::Keys { .. } if !self.members().contains(&caller) => BlobResponse::Missing,
-            BlobRequest::Keys { current } => self.share_keys(caller.node, current).await,
+            // A non-member must never receive a new secret, even if its certificate is valid.
+            BlobRequest::Keys { .. } | BlobRequest::KeysAndRetirements { .. } | BlobRequest::AdminToken
+                if !self.members().contains(&caller) =>
+            {
+                BlobResponse::Missing
+            }
+            BlobRequest::Keys { current } => match self.share_keys(caller.node, current).await {
+                Some(SharedKeys { current, old, .. }) => BlobResponse::Keys { current, old },
+                None => BlobResponse::Missing,
+            },
+            BlobRequest::KeysAndRetirements { current } => match self.share_keys(caller.node, current).await {
+                Some(SharedKeys { current, old, retirements }) => {
+                    BlobResponse::KeysAndRetirements { current, old, retirements }
+                }
+                None => BlobResponse::Missing,
+            },
+            BlobRequest::AdminToken => self.share_token().await,
             BlobRequest::Piece { file, from: offset } => match self.read_chunks(vec![(file, offset)]).await.pop() {
                 Some(BlobChunk::Data(chunk)) => BlobResponse::Piece(chunk),
                 Some(BlobChunk::Absent) => BlobResponse::Missing,
