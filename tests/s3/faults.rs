@@ -6,13 +6,11 @@ use std::time::Duration;
 use testkit::namespaces::run_test;
 use testkit::program::quote;
 use testkit::s3::SECRET_KEY;
+use testkit::share_link::ShareLinkClient;
 use testkit::wait_for;
 use tokio::time::timeout;
 
-use super::fixture::{LOCATION, NODES, S3Fixture, run};
-
-/// Makes an hour pass in a second, so that the garbage collector has every chance to delete.
-const FAST_COLLECTION: (&str, &str) = ("CLOUD_S3_SPEEDUP", "3600");
+use super::fixture::{FAST_COLLECTION, LOCATION, NODES, S3Fixture, run};
 
 /// Returns a PNG that needs a multipart upload.
 fn large_png() -> Vec<u8> {
@@ -123,13 +121,34 @@ fn listing_that_fails_on_its_second_page_deletes_nothing() {
 }
 
 #[test]
+fn visitor_of_a_link_is_told_to_retry_while_the_store_fails() {
+    run_test(module_path!(), "visitor_of_a_link_is_told_to_retry_while_the_store_fails", async || {
+        let fixture = S3Fixture::start_on_bucket().await;
+        let url = fixture.sharing.run_client("share @photo.png --link Grandma=3 --user alice").await.1;
+        let link = ShareLinkClient::new(&fixture.sharing, &url);
+        let list = link.status().await.unwrap().list.to_string();
+
+        fixture.store.proxy.fail_requests("GET /photos/family/");
+        let problem: serde_json::Value = serde_json::from_slice(&link.fetch_blob(&list).await).unwrap();
+        assert_eq!(problem["status"], 503, "{problem}");
+        assert!(!problem.to_string().contains("photos") && !problem.to_string().contains("AWS"), "{problem}");
+
+        fixture.store.proxy.clear_faults();
+        wait_for("a retry succeeds", async || {
+            (blake3::hash(&link.fetch_blob(&list).await).to_string() == list).then_some(())
+        })
+        .await;
+    });
+}
+
+#[test]
 fn store_that_dies_mid_upload_or_corrupts_an_object_is_reported() {
     run_test(module_path!(), "store_that_dies_mid_upload_or_corrupts_an_object_is_reported", async || {
         let mut fixture = S3Fixture::start_on_bucket().await;
         fixture.share(0..1).await;
         let (keys, first_blob) = (fixture.keys().await, fixture.blob_keys().await.pop_first().unwrap());
         let backup = quote(fixture.sharing.path("all.icb"));
-        fixture.sharing.cluster.run_client_ok(&format!("backup {backup} --with-images")).await;
+        fixture.sharing.cluster.run_client_ok(&format!("backup {backup}")).await;
 
         // The store dies during the second part.
         let (large, share_large) = (large_png(), "share @large.png --to bob=9 --user alice");

@@ -12,6 +12,9 @@ use testkit::{RELAXED_TIMINGS, SharingFixture, TestCluster, test_png, wait_for};
 pub const NODES: [u16; 3] = [1, 2, 3];
 pub const LOCATION: &str = "s3://photos/family";
 
+/// Makes an hour pass in a second, so that the garbage collector has every chance to delete.
+pub const FAST_COLLECTION: (&str, &str) = ("CLOUD_S3_SPEEDUP", "3600");
+
 pub struct S3Fixture {
     pub sharing: SharingFixture,
     pub store: S3Store,
@@ -103,7 +106,7 @@ impl S3Fixture {
 
     /// Returns the keys of all objects except the garbage collector's state.
     pub async fn keys(&self) -> BTreeSet<String> {
-        self.store.list().await.into_keys().filter(|key| !key.ends_with("/gc.json")).collect()
+        self.store.list().await.into_keys().filter(|key| !key.ends_with(".json")).collect()
     }
 
     /// Returns the keys of the blobs in [`LOCATION`], without the quarantined ones.

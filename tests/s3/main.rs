@@ -7,4 +7,5 @@
 mod faults;
 mod fixture;
 mod migration;
+mod restore;
 mod transfers;

@@ -105,7 +105,7 @@ fn migrated_images_open_without_local_blobs_and_are_backed_up() {
 
         // A backup is restored into an empty prefix.
         let (backup, secrets) = (root.join("all.icb"), root.join("secrets"));
-        fixture.sharing.cluster.run_client_ok(&format!("backup {} --with-images", quote(&backup))).await;
+        fixture.sharing.cluster.run_client_ok(&format!("backup {}", quote(&backup))).await;
         fixture.kill_all();
         fs::rename(root.join("data/cluster"), &secrets).unwrap();
         fs::remove_dir_all(root.join("data")).unwrap();

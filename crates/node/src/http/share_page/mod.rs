@@ -22,7 +22,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::blobs::FileHash;
-use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::share_links::{ShareLinkViewRequest, ShareLinkVisitorInfo, link_id};
 use serde::{Deserialize, Serialize};
 
@@ -142,9 +142,19 @@ async fn get_blob(
     let link = link_id_after_recovery(&node, &request).await?;
     let hash_text = request.match_info().query("hash");
     let hash: FileHash = hash_text.parse().map_err(|error: String| ApiError::new(ProblemCode::BadRequest, error))?;
-    let download = node.rights.download_link_blob(link, hash).await?;
+    let download = node.rights.download_link_blob(link, hash).await.map_err(hide_storage_error)?;
     let offset = query.from.min(download.blob.bytes);
     download_response(download, offset, node.into_inner())
+}
+
+/// Turns a failure of the node's storage into a response that the page retries. The original error names the bucket or
+/// directory, and its hint is for the operator.
+fn hide_storage_error(problem: ProblemDetails) -> ProblemDetails {
+    if !matches!(problem.code, ProblemCode::Internal | ProblemCode::StorageFull) {
+        return problem;
+    }
+    verbose!("cannot serve an image of a share link: {problem}");
+    ProblemDetails::new(ProblemCode::Overloaded, "the image is temporarily unavailable; hint: try again later")
 }
 
 async fn record_view(

@@ -62,10 +62,8 @@ pub(super) trait BlobBackend: Send + Sync {
     /// Looks for an intact copy of each blob, and checks that the storage has space for the blobs.
     fn prepare_repair(&self, blobs: Vec<BlobRef>) -> BackendFuture<'_, (RepairOutcomes, SpaceCheck)>;
 
-    /// Searches for bit rot while the node runs. The default does nothing, for storage that checks its own data.
-    fn run_scrub(&self) -> BoxFuture<'_, ()> {
-        Box::pin(ready(()))
-    }
+    /// Runs for as long as the node does. A directory scrubs, and a bucket records that this cluster uses it.
+    fn run_background_work(&self) -> BoxFuture<'_, ()>;
 
     /// Returns whether this node is currently responsible for garbage collection.
     fn may_collect(&self) -> bool {

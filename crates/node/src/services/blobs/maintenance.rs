@@ -47,7 +47,7 @@ impl BlobService {
         while self.ledger.read_barrier().await.is_err() {
             sleep(STARTUP_RETRY_DELAY).await;
         }
-        tokio::join!(self.run_surveys_and_repairs(), self.backend.run_scrub(), self.run_collector());
+        tokio::join!(self.run_surveys_and_repairs(), self.backend.run_background_work(), self.run_collector());
     }
 
     /// Returns the node's blob status, which is current unless the node cannot catch up promptly. Only a thorough survey

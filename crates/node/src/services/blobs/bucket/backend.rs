@@ -62,7 +62,7 @@ pub(in crate::services::blobs) struct BucketBackend {
     default_directory: PathBuf,
     /// Remembers the last custom directory that the node used, if any. That directory is searched first.
     disk_guard: BlobDiskGuard,
-    ledger: LedgerService,
+    pub(super) ledger: LedgerService,
     pub(super) monitor: Arc<BlobMonitor>,
     /// The state of garbage collection, which only the leader runs.
     pub(super) gc_state: Mutex<GcState>,
@@ -90,7 +90,7 @@ impl BucketBackend {
     }
 
     /// Like [`claim_now`](Self::claim_now), but reuses a recent result.
-    async fn claim_cached(&self) -> io::Result<()> {
+    pub(super) async fn claim_cached(&self) -> io::Result<()> {
         let last_claim = self.bucket.state.lock().last_claim.clone();
         if let Some(claim) = last_claim {
             let ttl = if claim.result.is_ok() { CLAIM_TTL } else { FAILED_CLAIM_TTL };
@@ -343,6 +343,10 @@ impl BlobBackend for BucketBackend {
             let space_check = Ok(());
             Ok((outcomes, space_check))
         })
+    }
+
+    fn run_background_work(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.announce_presence_forever())
     }
 
     /// Only the leader collects.

@@ -4,6 +4,8 @@
 //! collects, with a linearizable read before each action, and every blob passes through the quarantine. If an upload or
 //! an offer races with that move, or the leader is deposed during it, the next read or listing restores the blob.
 //!
+//! Nothing is collected while another copy of the cluster, such as a trial restore, uses the prefix (`presence.rs`).
+//!
 //! A blob is *withdrawn* if a user explicitly removed its last offer or share link. The ledger names these blobs, so
 //! they are looked up directly. All other garbage is found by an hourly listing, which successive leaders coordinate
 //! through `gc.json`.
@@ -18,7 +20,7 @@ use std::time::Duration;
 use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::task::spawn_blocking;
-use image_cloud_base::time::{MonotonicTime, now, unix_millis};
+use image_cloud_base::time::{MonotonicTime, format_local, now, unix_millis};
 use image_cloud_core::blob_lifecycle::{
     BlobCopy, BlobGcAction, BlobInput, BlobInventory, BlobQuarantineTracker, CopyLocation, TIMER_INTERVAL,
     UnreferencedBlob,
@@ -26,6 +28,7 @@ use image_cloud_core::blob_lifecycle::{
 use image_cloud_core::ledger::Ledger;
 use serde::{Deserialize, Serialize};
 
+use super::presence::{EARLIER_CLUSTER_TTL, PRESENCE_FILE, expiry};
 use super::{Bucket, BucketBackend, quarantine_key};
 use crate::services::blobs::backend::{GcActions, scaled};
 
@@ -40,12 +43,19 @@ const WITHDRAWN_QUARANTINE: Duration = Duration::from_secs(300);
 struct Listing {
     time: UnixMillis,
     timers: BlobQuarantineTracker,
+    /// Whether the writer records its cluster in `clusters.json`. Releases before 0.9.0 do not.
+    #[serde(default)]
+    is_announced: bool,
 }
 
 /// The leader's in-memory state of garbage collection. Losing it only delays deletions.
 #[derive(Default)]
 pub(super) struct GcState {
     last_listing: UnixMillis,
+    /// The time of the last listing, if a cluster that has no entry in `clusters.json` may have made it.
+    unannounced_listing: Option<UnixMillis>,
+    /// Whether the log says that deletion is paused.
+    is_paused: bool,
     /// The time of the latest withdrawal that a completed collection has handled.
     withdrawals_handled_until: Option<UnixMillis>,
     /// The time of the latest withdrawal that the collection in progress handles.
@@ -95,7 +105,7 @@ fn has_quarantine_ended(moved_at: MonotonicTime, collection_started: MonotonicTi
 }
 
 impl BucketBackend {
-    /// Starts a collection, and returns the copies to consider. Returns `None` if the bucket is unusable.
+    /// Starts a collection, and returns the copies to consider. Returns `None` if the bucket is unusable or shared.
     pub(super) async fn find_garbage(&self, ledger: Ledger) -> io::Result<Option<BlobInventory>> {
         // The error is ignored here, because the periodic survey (`maintenance.rs`) reports it.
         if self.claim_now().await.is_err() {
@@ -110,6 +120,11 @@ impl BucketBackend {
             ledger.withdrawals().after(handled_until).unzip();
 
         let timers = self.load_timers_if_listing_due().await?;
+        let shared_until = self.prefix_shared_until().await?;
+        self.log_pause(shared_until);
+        if shared_until.is_some() {
+            return Ok(None);
+        }
         let is_listing_due = timers.is_some();
         let mut copies = if is_listing_due {
             let monitor = self.monitor.clone();
@@ -130,17 +145,53 @@ impl BucketBackend {
         Ok(Some(BlobInventory { copies, timers }))
     }
 
+    /// Returns until when another copy of this cluster counts as running, or `None` if no other uses the prefix.
+    async fn prefix_shared_until(&self) -> io::Result<Option<UnixMillis>> {
+        let announced_until = self.announce_presence().await?;
+
+        // A restore keeps no initial member. A cluster that has one is the original, and made that listing itself.
+        let membership = self.ledger.raft.group().membership();
+        let is_original = membership.places.values().any(|member| member.since_unix_ms.is_none());
+        if is_original {
+            return Ok(announced_until);
+        }
+        let listed_at = self.gc_state.lock().unannounced_listing;
+        let unannounced_until = listed_at.map(|time| expiry(time, EARLIER_CLUSTER_TTL));
+        Ok(announced_until.max(unannounced_until).filter(|until| until.0 > unix_millis()))
+    }
+
+    /// Logs the start and the end of a pause.
+    fn log_pause(&self, shared_until: Option<UnixMillis>) {
+        let url = &self.bucket.url;
+        let was_paused = std::mem::replace(&mut self.gc_state.lock().is_paused, shared_until.is_some());
+        match shared_until {
+            Some(until) if !was_paused => log::warn!(
+                "deletion is paused in {url} until at least {}, because another copy of this cluster may use the \
+                 prefix; hint: wait or, if no other copy will run again, delete {PRESENCE_FILE} and {LISTING_FILE} \
+                 there",
+                format_local(until.0)
+            ),
+            None if was_paused => log::info!("deletion has resumed in {url}"),
+            Some(_) | None => {}
+        }
+    }
+
     /// If a listing is due, returns the quarantine timers that the previous listing saved.
     async fn load_timers_if_listing_due(&self) -> io::Result<Option<BlobQuarantineTracker>> {
         // With `abs_diff`, a time far in the future, written under a wrong clock, cannot postpone the listing.
         let is_due = |last: UnixMillis| Duration::from_millis(unix_millis().abs_diff(last.0)) >= scaled(TIMER_INTERVAL);
-        if !is_due(self.gc_state.lock().last_listing) {
+        let last_listing = self.gc_state.lock().last_listing;
+        let is_paused = self.gc_state.lock().is_paused;
+        // During a pause, the object is always read, because deleting it can end the pause.
+        if !is_due(last_listing) && !is_paused {
             return Ok(None);
         }
         // Another leader may have listed the bucket more recently than this node remembers.
         let json = self.bucket.read(LISTING_FILE).await?.unwrap_or_default();
         let listing = spawn_blocking(move || serde_json::from_slice::<Listing>(&json).unwrap_or_default()).await?;
-        self.gc_state.lock().last_listing = listing.time;
+        let mut state = self.gc_state.lock();
+        state.last_listing = listing.time;
+        state.unannounced_listing = if listing.is_announced { None } else { Some(listing.time) };
         Ok(is_due(listing.time).then_some(listing.timers))
     }
 
@@ -172,7 +223,8 @@ impl BucketBackend {
         if let Some(timers) = timers {
             let time = UnixMillis(unix_millis());
             self.gc_state.lock().last_listing = time;
-            let json = spawn_blocking(move || serde_json::to_vec(&Listing { time, timers })).await??;
+            let listing = Listing { time, timers, is_announced: true };
+            let json = spawn_blocking(move || serde_json::to_vec(&listing)).await??;
             self.bucket.write(LISTING_FILE, json.into()).await?;
         }
         match action_error {
@@ -217,12 +269,7 @@ impl Bucket {
         if was_uploaded_again {
             return Ok(ActionOutcome::Skipped);
         }
-        self.client.copy(&live, &quarantined).await?;
-        // S3 can report a failed copy in the body of a successful response, so check the copy before deleting.
-        let is_copied = self.head(&quarantined).await?.is_some_and(|copy| copy.bytes == info.bytes);
-        if !is_copied {
-            return Err(io::Error::other(format!("cannot copy {live} to {quarantined}; hint: check the store's log")));
-        }
+        self.copy(&live, &quarantined, info.bytes).await?;
         self.client.delete(&live).await?;
         log::info!("moved unreferenced blob {live} to {}/{quarantined}", self.url);
         let moved = BlobRef { hash: blob.hash, bytes: info.bytes };

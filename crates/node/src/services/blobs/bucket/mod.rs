@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! PREFIX/cluster.id        the cluster that owns the prefix; any other cluster refuses to use it
+//! PREFIX/clusters.json     the running copies of that cluster; while there are several, none deletes
 //! PREFIX/gc.json           the time of the last listing, and the quarantine timers
 //! PREFIX/HASH              a blob
 //! PREFIX/quarantine/HASH   an unreferenced blob that awaits deletion
@@ -15,6 +16,7 @@
 
 mod backend;
 mod gc;
+mod presence;
 #[cfg_attr(not(feature = "s3"), path = "unsupported.rs")]
 mod s3;
 mod writer;
@@ -187,8 +189,11 @@ impl Bucket {
             self.state.lock().claim_sample = None;
         }
 
-        let is_owned = owner.is_some_and(|owner| owner.trim_ascii() == cluster.to_string().as_bytes());
-        if !is_owned {
+        let Some(owner) = owner else {
+            let message = format!("{OWNER_FILE} is absent after it was written; hint: retry, or check the store's log");
+            return Err(io::Error::other(message));
+        };
+        if owner.trim_ascii() != cluster.to_string().as_bytes() {
             return Err(io::Error::other("the prefix belongs to another cluster; hint: choose another prefix"));
         }
         Ok(())
@@ -222,6 +227,17 @@ impl Bucket {
         ignore_not_found(self.client.head(key).await)
     }
 
+    /// Copies an object of this size. S3 can report a failed copy in the body of a successful response, so the result
+    /// is checked.
+    async fn copy(&self, from: &str, to: &str, bytes: u64) -> io::Result<()> {
+        self.client.copy(from, to).await?;
+        let is_copied = self.head(to).await?.is_some_and(|copy| copy.bytes == bytes);
+        if !is_copied {
+            return Err(io::Error::other(format!("cannot copy {from} to {to}; hint: check the store's log")));
+        }
+        Ok(())
+    }
+
     fn record_corruption(&self, blob: BlobRef, info: &ObjectInfo) {
         log::warn!("blob {}/{} is corrupt", self.url, blob.hash);
         let mut state = self.state.lock();
@@ -244,7 +260,7 @@ impl Bucket {
         }
         // The quarantined copy remains, because only the leader deletes.
         if self.head(&quarantined).await?.is_some_and(|info| info.bytes == blob.bytes) {
-            self.client.copy(&quarantined, &live).await?;
+            self.copy(&quarantined, &live, blob.bytes).await?;
             log::info!("restored blob {}/{live}", self.url);
             return Ok(true);
         }

@@ -244,7 +244,7 @@ impl BlobBackend for DirectoryBackend {
         })
     }
 
-    fn run_scrub(&self) -> BoxFuture<'_, ()> {
+    fn run_background_work(&self) -> BoxFuture<'_, ()> {
         Box::pin(self.scrub_forever())
     }
 

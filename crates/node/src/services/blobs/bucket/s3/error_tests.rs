@@ -5,62 +5,24 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use image_cloud_base::id::ClusterId;
 use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
-use parking_lot::Mutex;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::{TcpListener, TcpStream};
 
 use super::super::Bucket;
 use super::super::writer::PART_BYTES;
+use super::mock_server::{MockRequest, MockResponse, SILENCE, serve_bucket};
 use super::*;
 
 const CLUSTER: ClusterId = ClusterId([1; 32]);
 const BLOB: BlobRef = BlobRef { hash: FileHash([0xab; 32]), bytes: 5 };
 
-/// The status of a response that never comes.
-const SILENCE: u16 = 0;
-
-/// Receives the request's method and target, followed by ` if-none-match` if it has that header. Returns a status and a
-/// body.
-type Script = dyn FnMut(&str) -> (u16, String) + Send;
-
-async fn serve(stream: TcpStream, script: Arc<Mutex<Script>>) -> io::Result<()> {
-    let (mut stream, mut head) = (BufReader::new(stream), String::new());
-    while stream.read_line(&mut head).await? > 2 {}
-    let header = |name: &str| head.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
-    stream.read_exact(&mut vec![0; header("content-length").map_or(0, |length| length.parse().unwrap())]).await?;
-    let Some((request, _)) = head.split_once(" HTTP/") else { return Ok(()) };
-    let request = format!("{request}{}", header("if-none-match").map_or("", |_| " if-none-match"));
-    let (status, body) = script.lock()(&request);
-    if status == SILENCE {
-        return stream.read_u8().await.map(drop);
-    }
-    let headers = "connection: close\r\netag: \"1\"\r\nlast-modified: Thu, 01 Jan 2026 00:00:00 GMT";
-    let content = if request.starts_with("HEAD") { "" } else { &body };
-    let response = format!("HTTP/1.1 {status} -\r\n{headers}\r\ncontent-length: {}\r\n\r\n{content}", body.len());
-    stream.write_all(response.as_bytes()).await
-}
-
-/// Connects to `s3://photos/family` on a new server, which stops with the test's runtime.
-async fn mock_bucket(timeouts: Timeouts, script: impl FnMut(&str) -> (u16, String) + Send + 'static) -> Bucket {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let endpoint = format!("http://{}", listener.local_addr().unwrap());
-    let script: Arc<Mutex<Script>> = Arc::new(Mutex::new(script));
-    tokio::spawn(async move {
-        while let Ok((stream, _)) = listener.accept().await {
-            tokio::spawn(serve(stream, script.clone()));
-        }
-    });
-    let variable = |name: &str| match name {
-        "AWS_ENDPOINT_URL" => Some(endpoint.clone()),
-        "AWS_ALLOW_HTTP" => Some("true".to_owned()),
-        "AWS_ACCESS_KEY_ID" | "AWS_SECRET_ACCESS_KEY" => Some("dummy".to_owned()),
-        _ => None,
+/// `script` receives the request's method and target, followed by ` if-none-match` if it has that header. It returns a
+/// status and a body.
+async fn mock_bucket(timeouts: Timeouts, mut script: impl FnMut(&str) -> (u16, String) + Send + 'static) -> Bucket {
+    let handler = move |request: &MockRequest| {
+        let condition = request.header("if-none-match").map_or("", |_| " if-none-match");
+        let (status, body) = script(&format!("{}{condition}", request.line));
+        MockResponse::new(status, body)
     };
-    // An explicit proxy that excludes the server overrides any proxy in the environment.
-    let builder = configure(variable, timeouts).unwrap().with_proxy_url(&endpoint).with_proxy_excludes("127.0.0.1");
-    let (url, runtime) = ("s3://photos/family".parse().unwrap(), Handle::current());
-    let client = Arc::new(S3Client::new(builder, &url, &runtime, timeouts).unwrap());
-    Bucket { url: Arc::new(url), client, runtime, state: Arc::default() }
+    serve_bucket(timeouts, handler).await
 }
 
 fn error(status: u16, code: &str) -> (u16, String) {

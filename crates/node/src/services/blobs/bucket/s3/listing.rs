@@ -3,48 +3,11 @@
 //! A foreign key is one that another program wrote and that `object_store` may misread: it would fail the whole page
 //! for a key such as `a//b`, and report `HASH/` as `HASH`.
 
-use futures::future::BoxFuture;
-use object_store::ClientOptions;
-use object_store::client::{
-    HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
-};
 use object_store::path::Path;
-
-#[derive(Debug)]
-pub(super) struct ListingFilterConnector;
-
-impl HttpConnector for ListingFilterConnector {
-    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        let client = ReqwestConnector::default().connect(options)?;
-        Ok(HttpClient::new(ListingFilter(client)))
-    }
-}
-
-#[derive(Debug)]
-struct ListingFilter(HttpClient);
-
-impl HttpService for ListingFilter {
-    fn call<'a: 'f, 'f>(&'a self, request: HttpRequest) -> BoxFuture<'f, Result<HttpResponse, HttpError>>
-    where
-        Self: 'f,
-    {
-        Box::pin(async move {
-            // `list-type=2` selects the S3 operation `ListObjectsV2`.
-            let is_listing = request.uri().query().is_some_and(|query| query.contains("list-type=2"));
-            let response = self.0.execute(request).await?;
-            if !is_listing || !response.status().is_success() {
-                return Ok(response);
-            }
-            let (head, body) = response.into_parts();
-            let page = remove_foreign_keys(&String::from_utf8_lossy(&body.bytes().await?));
-            Ok(HttpResponse::from_parts(head, page.into()))
-        })
-    }
-}
 
 /// Removes the `<Contents>` element of each foreign key, and leaves malformed entries for the parser to reject.
 /// Splitting at tags is safe: XML escapes `<` in a key, so a key cannot imitate a tag.
-fn remove_foreign_keys(page: &str) -> String {
+pub(super) fn remove_foreign_keys(page: &str) -> String {
     let mut entries = page.split("<Contents>");
     let header = entries.next().unwrap_or_default();
     let mut filtered = header.to_owned();

@@ -1,8 +1,15 @@
 //! The S3 client. Only this module uses `object_store`, which signs, retries and pages the requests.
 
 #[cfg(test)]
+mod amazon_mock;
+#[cfg(test)]
+mod amazon_tests;
+mod connector;
+#[cfg(test)]
 mod error_tests;
 mod listing;
+#[cfg(test)]
+mod mock_server;
 #[cfg(test)]
 mod tests;
 
@@ -17,14 +24,14 @@ use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use image_cloud_base::config::{BucketUrl, parse_base_url};
 use image_cloud_base::protocol::user::UnixMillis;
-use object_store::aws::AmazonS3Builder;
+use object_store::aws::{AmazonS3Builder, Checksum};
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{ClientOptions, GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
-use self::listing::ListingFilterConnector;
+use self::connector::CorrectingConnector;
 use super::{Chunks, ObjectClient, ObjectInfo, Response, spawn};
 
 #[derive(Clone, Copy)]
@@ -183,7 +190,9 @@ fn configure(read_env: impl Fn(&str) -> Option<String>, timeouts: Timeouts) -> R
         .with_secret_access_key(credential(&read_env, "AWS_SECRET_ACCESS_KEY")?)
         .with_region(region)
         .with_retry(RetryConfig { max_retries: MAX_RETRIES, retry_timeout, ..RetryConfig::default() })
-        .with_http_connector(ListingFilterConnector)
+        .with_http_connector(CorrectingConnector)
+        // A bucket with Object Lock rejects uploads without a checksum. The signature needs this hash anyway.
+        .with_checksum_algorithm(Checksum::SHA256)
         .with_disable_bulk_delete(true);
     if let Some(token) = first_set(&["AWS_SESSION_TOKEN"])? {
         builder = builder.with_token(token);
