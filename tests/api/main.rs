@@ -28,6 +28,7 @@ mod photos;
 mod privacy;
 #[cfg(unix)]
 mod run_scripts;
+mod second_computer;
 mod settings;
 mod share_expiry;
 mod share_link_editor;

@@ -72,7 +72,7 @@ async fn events_include_timestamp_and_actor() {
     assert!(expel_event.is_some_and(|line| line.starts_with("20")), "{events}");
 }
 
-/// A node warns as its ledger fills up, and rejects growth once it is full. Views and deletes still work.
+/// A node warns as its ledger fills up, and rejects growth once it is full. Views, deletes and taking away still work.
 #[tokio::test(flavor = "multi_thread")]
 async fn full_ledger_warns_and_still_allows_views() {
     let fixture = SharingFixture::start_with_config(&["alice", "bob"], "[limits]\nledger_mib = 1\n").await;
@@ -96,6 +96,20 @@ async fn full_ledger_warns_and_still_allows_views() {
     let status = fixture.cluster.run_client("status").await.1;
     assert!(status.contains(" since 20") && status.contains("% of its 1.0 MiB limit: delete unused keys"), "{status}");
     fixture.run_ok("view @locked.png --user bob -o @seen.png").await;
+    // Not even a small value fits now.
+    let fill = async |number: u32| {
+        let url = format!("{}/api/v1/kv/small/{number}", fixture.cluster.url(1));
+        http.put(url).body("x".repeat(50_000 >> (number / 2))).send().await.unwrap().status().as_u16()
+    };
+    for number in 0..34 {
+        fill(number).await;
+    }
+    fixture.run_expecting(1, "grant @locked.png bob --views 1 --user alice").await;
+    for command in ["quota @locked.png bob --views 1", "expire @locked.png --in 0s", "quota @locked.png bob --views 0"]
+    {
+        fixture.run_ok(&format!("{command} --user alice")).await;
+    }
+    fixture.cluster.run_client_ok("delete large/1").await;
     fixture.cluster.run_client_ok("delete large/0").await;
     assert_eq!(put(11).await, 200);
 }

@@ -15,6 +15,7 @@ use image_cloud_base::protocol::join::route as join;
 use image_cloud_base::protocol::kv::route as kv;
 use image_cloud_base::protocol::mailbox;
 use image_cloud_base::protocol::membership::route as membership;
+use image_cloud_base::protocol::owner::route as owner;
 use image_cloud_base::protocol::share_links::route::SHARE_LINKS;
 use image_cloud_base::protocol::sharing_api::route as sharing;
 use reqwest::header::{CONTENT_TYPE, ETAG, HeaderMap, HeaderName, HeaderValue, IF_NONE_MATCH, RETRY_AFTER};
@@ -440,6 +441,19 @@ async fn check_sharing_routes(cluster: &TestCluster, base_url: &str, contract: &
     contract.check(BACKUP_BLOB, backup_blob(&"0".repeat(64)).bearer_auth(admin), 404).await;
     assert_eq!(contract.check(blobs::STATUS, unsigned("GET", blobs::STATUS), 200).await.json()["missing"], 0);
     contract.check(blobs::LOST, signed(&alice, "GET", blobs::LOST, Vec::new()), 200).await;
+    let write_record = || {
+        let write = json!({"last": null, "keep": 0, "parts": [{"file": blob, "inline": null}]});
+        signed(&alice, "POST", owner::RECORD, json(write))
+    };
+    contract.check(owner::RECORD, write_record(), 200).await;
+    contract.check(owner::RECORD, write_record(), 412).await;
+    let read_record = |user| signed(user, "GET", &format!("{}?part={hash}", owner::RECORD), Vec::new());
+    assert_eq!(contract.check(owner::RECORD, read_record(&alice), 200).await.body, vec![7; 100]);
+    contract.check(owner::RECORD, read_record(&bob), 404).await;
+    contract.check(owner::FENCE, signed(&alice, "POST", owner::FENCE, Vec::new()), 200).await;
+    contract.check(owner::OWNER, signed(&alice, "GET", owner::OWNER, Vec::new()), 200).await;
+    let late_offer = signed(&alice, "POST", INBOX, json(json!({"offer": offer}))).header(owner::FENCE_HEADER, 0);
+    contract.check(INBOX, late_offer, 412).await;
     let link = json!({"id": "1".repeat(64), "until": 1, "list": blob, "pictures": [], "views": 1, "note": ""});
     let edit = json!({"link": link, "change": {"previous_list": null, "removed": [], "resets_views": false}});
     contract.check(SHARE_LINKS, signed(&alice, "PUT", SHARE_LINKS, json(edit)), 400).await;

@@ -11,26 +11,36 @@ use serde_json::Value;
 use testkit::files::with_forward_slashes;
 use testkit::local_pages::PageServerProcess;
 use testkit::share_link::{ShareLinkClient, remaining_views};
-use testkit::{SharingFixture, test_png};
+use testkit::{RELAXED_TIMINGS, SharingFixture, TestCluster, test_png};
 
-async fn start() -> SharingFixture {
-    let fixture = SharingFixture::start(&["alice", "bob"]).await;
+pub async fn start() -> SharingFixture {
+    with_photos(SharingFixture::start(&["alice", "bob"]).await)
+}
+
+pub fn save(fixture: &SharingFixture, path: &str, contents: &[u8]) {
+    fs::create_dir_all(fixture.path(path).parent().unwrap()).unwrap();
+    fs::write(fixture.path(path), contents).unwrap();
+}
+
+pub async fn alice(fixture: &SharingFixture, command: &str) -> String {
+    fixture.run_ok(&format!("{command} --user alice")).await
+}
+
+/// Starts a cluster at version 13, which does not store the owner's log.
+async fn start_without_stored_log() -> SharingFixture {
+    let mut cluster = TestCluster::configure(1, RELAXED_TIMINGS);
+    cluster.spawn_with_env(1, &[("CLOUD_NEWEST", "13".into())]);
+    with_photos(SharingFixture::with_cluster(cluster, &["alice", "bob"]).await)
+}
+
+fn with_photos(fixture: SharingFixture) -> SharingFixture {
     save(&fixture, "trip/a.png", &test_png(1));
     save(&fixture, "trip/b.png", &test_png(2));
     fixture
 }
 
-fn save(fixture: &SharingFixture, path: &str, contents: &[u8]) {
-    fs::create_dir_all(fixture.path(path).parent().unwrap()).unwrap();
-    fs::write(fixture.path(path), contents).unwrap();
-}
-
-async fn alice(fixture: &SharingFixture, command: &str) -> String {
-    fixture.run_ok(&format!("{command} --user alice")).await
-}
-
 /// Returns the views that anyone has left of Alice's images, in ascending order.
-async fn open_views(fixture: &SharingFixture) -> Vec<u64> {
+pub async fn open_views(fixture: &SharingFixture) -> Vec<u64> {
     let images: Vec<Value> = serde_json::from_str(&fixture.run_client("images -o json --user alice").await.1).unwrap();
     let balances = images.iter().flat_map(|image| image["rights"].as_object().unwrap().values());
     let mut views: Vec<u64> =
@@ -45,7 +55,7 @@ async fn undo(fixture: &SharingFixture, output: &str) {
     fixture.run_ok(&with_forward_slashes(command)).await;
 }
 
-fn key_file(fixture: &SharingFixture, user: &str, name: &str) -> PathBuf {
+pub fn key_file(fixture: &SharingFixture, user: &str, name: &str) -> PathBuf {
     let clusters = fs::read_dir(fixture.path("keys")).unwrap();
     clusters.map(|cluster| cluster.unwrap().path().join(user)).find(|path| path.exists()).unwrap().join(name)
 }
@@ -144,7 +154,7 @@ async fn revoking_all_ends_views_albums_links_and_offers() {
 /// Without its log, a key directory is like that of release 0.8.4.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_the_log_lacks_is_adopted_and_a_damaged_log_stops_only_giving() {
-    let fixture = start().await;
+    let fixture = start_without_stored_log().await;
     save(&fixture, "trip/c.png", &test_png(3));
     save(&fixture, "trip/d.png", &test_png(4));
     let log = key_file(&fixture, "alice", "photos.log");
@@ -277,7 +287,7 @@ async fn album_link_with_only_withheld_photos_is_created_with_the_next_one_unles
 
 #[tokio::test(flavor = "multi_thread")]
 async fn duplicate_takes_no_views_from_a_share_that_the_log_lacks() {
-    let fixture = start().await;
+    let fixture = start_without_stored_log().await;
     alice(&fixture, "share @trip/a.png --to bob=3").await;
     fs::remove_file(key_file(&fixture, "alice", "photos.log")).unwrap();
     save(&fixture, "trip/best.png", &test_png(1));

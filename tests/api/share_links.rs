@@ -77,7 +77,7 @@ async fn image_removed_from_album_stays_removed_from_link() {
     fs::write(fixture.path("a-secret.png"), test_png(1)).unwrap();
     fs::write(fixture.path("b-secret.png"), test_png(2)).unwrap();
 
-    // Alice seals one image on another machine, so this machine has no record of its original.
+    // Alice seals one image on another machine, and this one never reads its original.
     fixture.run_ok("keys export --user alice -o @alice.toml").await;
     for command in ["keys import @alice.toml", "encrypt @b-secret.png --owner alice -o @locked_b-secret.png"] {
         fixture.cluster.run_client_ok(&format!("{}-laptop", fixture.expand_args(command))).await;

@@ -16,6 +16,7 @@ mod job_simulation;
 mod leader_stability;
 mod linearizability_checkers;
 mod openraft_conformance;
+mod owner_table;
 mod raft_simulation;
 mod raft_storage;
 mod released_formats;

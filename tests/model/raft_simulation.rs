@@ -12,7 +12,7 @@ use sim::raft_cluster::{NODES, SimWorld, member, members};
 use sim::runtime::SimRuntime;
 use testkit::env_or;
 
-const TICK: Duration = Duration::from_millis(5);
+pub const TICK: Duration = Duration::from_millis(5);
 /// Maximum number of ticks for the healed cluster to commit on all nodes again.
 const HEAL_TICKS: u64 = 2_000;
 
@@ -142,7 +142,10 @@ async fn follower_outage_scenario(world: SimWorld, outage: FollowerOutageKind) -
 }
 
 /// Runs a scenario with reliable disks and panics on any violation.
-fn run_scenario<F: Future<Output = Result<(), InvariantViolation>>>(seed: u64, scenario: impl FnOnce(SimWorld) -> F) {
+pub fn run_scenario<F: Future<Output = Result<(), InvariantViolation>>>(
+    seed: u64,
+    scenario: impl FnOnce(SimWorld) -> F,
+) {
     let world = SimWorld::new(seed, FsyncMode::Durable);
     let result = SimRuntime::with_seed(seed).block_on(async {
         let outcome = scenario(world.clone()).await;
@@ -152,7 +155,7 @@ fn run_scenario<F: Future<Output = Result<(), InvariantViolation>>>(seed: u64, s
 }
 
 /// Starts the initial members and bootstraps the cluster on the first one. Returns that node's group.
-async fn bootstrap(world: &SimWorld) -> Result<RaftGroup<SimRuntime>, InvariantViolation> {
+pub async fn bootstrap(world: &SimWorld) -> Result<RaftGroup<SimRuntime>, InvariantViolation> {
     bootstrap_partial(world, NODES).await
 }
 
@@ -167,7 +170,7 @@ async fn bootstrap_partial(world: &SimWorld, node_count: usize) -> Result<RaftGr
 }
 
 /// Waits until all nodes have converged.
-async fn wait_for_convergence(world: &SimWorld) -> Result<(), InvariantViolation> {
+pub async fn wait_for_convergence(world: &SimWorld) -> Result<(), InvariantViolation> {
     for _ in 0..HEAL_TICKS {
         SimRuntime::sleep(TICK).await;
         world.check()?;

@@ -20,10 +20,11 @@ use image_cloud_base::protocol::election_cause::ElectionCause;
 use image_cloud_base::protocol::heartbeat_acks::{HeartbeatAcks, PeerAck};
 use image_cloud_base::protocol::inbox::{InboxAction, InboxItemKind, InboxItemState};
 use image_cloud_base::protocol::ledger::{
-    self, CommandCaller, KvOperation, KvOperationResult, KvPrecondition, LedgerCommandOutput, LedgerCommandRejection,
-    LedgerCommandResult, LedgerError,
+    self, CommandCaller, FencedRequest, KvOperation, KvOperationResult, KvPrecondition, LedgerCommandOutput,
+    LedgerCommandRejection, LedgerCommandResult, LedgerError,
 };
 use image_cloud_base::protocol::load::LoadReport;
+use image_cloud_base::protocol::owner::OwnerAction;
 use image_cloud_base::protocol::peer_frame::{
     HandshakeRejection, HeartbeatFrame, PeerHandshakeRequest, PeerHandshakeResponse, PeerTrafficClass, PeerWireFrame,
     RaftConnectionKind,
@@ -35,8 +36,8 @@ use image_cloud_base::protocol::user::{RegistrationAuthorization, UserAccountCom
 use image_cloud_base::protocol::{backup, codec};
 use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::ledger::{
-    ImageTombstoneTable, InboxTable, Ledger, OfferBlobTable, ShareLinkTable, UploadTable, UserKeyResetTable,
-    WithdrawnBlobTable, WriteHistory,
+    ImageTombstoneTable, InboxTable, Ledger, OfferBlobTable, OwnerTable, ShareLinkTable, UploadTable,
+    UserKeyResetTable, WithdrawnBlobTable, WriteHistory,
 };
 use image_cloud_node::raft::ExportedState;
 use image_cloud_node::raft::messages::{
@@ -231,6 +232,8 @@ fn released_serde_formats_are_unchanged() {
         InboxItemKind,
         InboxAction,
         ShareLinkAction,
+        OwnerAction,
+        FencedRequest,
         ledger::LedgerRequest,
         KvOperationResult,
         LedgerError,
@@ -257,6 +260,8 @@ fn released_serde_formats_are_unchanged() {
         InboxItemKind,
         InboxAction,
         ShareLinkAction,
+        OwnerAction,
+        FencedRequest,
         ledger::LedgerRequest,
         RaftCommand,
         Payload,
@@ -283,6 +288,7 @@ fn released_serde_formats_are_unchanged() {
         LedgerCommandOutput,
         Result<LedgerCommandOutput, LedgerCommandRejection>,
         WriteHistory,
+        OwnerTable,
     );
     let mut mismatches = Vec::new();
     let live: Vec<u16> = live_versions().collect();

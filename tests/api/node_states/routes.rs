@@ -97,6 +97,15 @@ fn sharing_routes(node: &TestNode) -> Vec<Route> {
         route("Sharing", User, "POST /api/v1/images/{image}/rights").json(revocation).status(404),
         route("Sharing", User, "POST /api/v1/images/look").json(json!({"header": header})),
         route("Local sharing", User, "POST /api/v1/images/header").json(new_header).status(400),
+        route("Sharing", User, "GET /api/v1/owner"),
+        route("Sharing", User, "POST /api/v1/owner/fence"),
+        route(
+            "Sharing",
+            User,
+            "GET /api/v1/owner/record?part=1111111111111111111111111111111111111111111111111111111111111111",
+        )
+        .status(404),
+        route("Sharing", User, "POST /api/v1/owner/record").json(json!({"last": null, "keep": 0, "parts": []})),
         route("Sharing", User, "GET /api/v1/letters"),
         route("Sharing", User, "POST /api/v1/letters").json(json!({"approve": {"number": 99}})).status(404),
         route("Sharing", User, "GET /api/v1/links"),

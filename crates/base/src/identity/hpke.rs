@@ -60,6 +60,8 @@ pub enum HpkeBinding {
     },
     /// The owner's private note about a share link, readable on all of the owner's devices.
     LinkNote { cluster: ClusterId, user: UserId },
+    /// A part of the owner's record of shares, also readable on all of the owner's devices.
+    OwnerRecord { cluster: ClusterId, user: UserId },
 }
 
 impl HpkeBinding {
@@ -72,13 +74,16 @@ impl HpkeBinding {
             HpkeBinding::Letter { .. } => b"image-cloud letter v1",
             HpkeBinding::SecondKey { .. } => b"image-cloud second key v1",
             HpkeBinding::LinkNote { .. } => b"image-cloud link note v1",
+            HpkeBinding::OwnerRecord { .. } => b"image-cloud owner record v1",
         }
     }
 
     fn associated_data(&self) -> Vec<u8> {
         match self {
             HpkeBinding::Release { cluster, image, user, id } => [&cluster.0[..], &image.0, &user.0, &id.0].concat(),
-            HpkeBinding::LinkNote { cluster, user } => [&cluster.0[..], &user.0].concat(),
+            HpkeBinding::LinkNote { cluster, user } | HpkeBinding::OwnerRecord { cluster, user } => {
+                [&cluster.0[..], &user.0].concat()
+            }
             HpkeBinding::LocalSeal { cluster, user, id } => [&cluster.0[..], &user.0, &id.0].concat(),
             HpkeBinding::Lease { cluster, image, user }
             | HpkeBinding::Letter { cluster, image, user }

@@ -35,6 +35,12 @@ pub struct BlobRef {
     pub bytes: u64,
 }
 
+impl BlobRef {
+    pub fn of(contents: &[u8]) -> BlobRef {
+        BlobRef { hash: FileHash(*blake3::hash(contents).as_bytes()), bytes: contents.len() as u64 }
+    }
+}
+
 /// The blob attached to an offer, and the key that its recipient needs to decrypt it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename = "KeptOffer")]

@@ -67,6 +67,10 @@ impl ClusterVersion {
     pub const WRITE_HISTORY: ClusterVersion = ClusterVersion(13);
     /// The first version in which members follow each other's admin token and key retirements.
     pub const SECRET_SYNC: ClusterVersion = ClusterVersion(14);
+    /// The first version in which the ledger keeps each owner's fence and record.
+    pub const OWNER_TABLE: ClusterVersion = ClusterVersion(14);
+    /// The first version that accepts every way to take access away whenever it would accept a view.
+    pub const TAKING_AWAY_FITS: ClusterVersion = ClusterVersion(14);
 }
 
 impl Default for ClusterVersion {

@@ -6,6 +6,8 @@
 //! An *inbox item* (`Letter` in the stored names) is one user's request or offer to another. A *right* is the number of
 //! times that a user may view an image.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -14,7 +16,8 @@ use crate::id::{RequestId, UserId};
 use crate::protocol::blobs::BlobRef;
 use crate::protocol::inbox::{InboxAction, InboxLedgerCommand, InboxOutcome};
 pub use crate::protocol::ledger_error::LedgerError;
-use crate::protocol::rights::{ImageRightsAction, ImageRightsCommand, ImageRightsOutcome};
+use crate::protocol::owner::{OwnerAction, OwnerCommand};
+use crate::protocol::rights::{ImageRightsCommand, ImageRightsOutcome};
 use crate::protocol::share_links::{ShareLinkAction, ShareLinkCommand};
 use crate::protocol::user::{SignatureKeyAndTime, UserAccountCommand};
 
@@ -72,12 +75,50 @@ pub enum LedgerRequest {
         /// The per-user storage quota of the node that received the upload.
         quota_bytes: u64,
     },
+    /// A command for the caller's fence or record.
+    Owner(Box<OwnerCommand>),
+    /// A request with the fence that its sender saw (`protocol/owner.rs`).
+    Fenced { fence: u64, request: FencedRequest },
+}
+
+/// The requests that can give access.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FencedRequest {
+    Image(Box<ImageRightsCommand>),
+    Letter(Box<InboxLedgerCommand>),
+    Link(Box<ShareLinkCommand>),
+}
+
+impl FencedRequest {
+    pub fn signed(&self) -> Option<SignatureKeyAndTime> {
+        match self {
+            FencedRequest::Image(command) => Some(command.signed),
+            FencedRequest::Letter(command) => Some(command.signed),
+            FencedRequest::Link(command) => command.signed,
+        }
+    }
+}
+
+impl From<FencedRequest> for LedgerRequest {
+    fn from(request: FencedRequest) -> LedgerRequest {
+        match request {
+            FencedRequest::Image(command) => LedgerRequest::Image(command),
+            FencedRequest::Letter(command) => LedgerRequest::Letter(command),
+            FencedRequest::Link(command) => LedgerRequest::Link(command),
+        }
+    }
 }
 
 impl LedgerWriteCommand {
     /// Creates a key-value write from [`CommandCaller::Anyone`].
     pub fn kv(id: RequestId, operations: Vec<KvOperation>) -> LedgerWriteCommand {
         LedgerWriteCommand { caller: CommandCaller::Anyone, id, request: LedgerRequest::Kv(operations) }
+    }
+
+    /// Returns the same write without a fence.
+    pub fn unfenced(&self) -> Cow<'_, LedgerWriteCommand> {
+        let LedgerRequest::Fenced { request, .. } = &self.request else { return Cow::Borrowed(self) };
+        Cow::Owned(LedgerWriteCommand { caller: self.caller, id: self.id, request: request.clone().into() })
     }
 
     /// Returns the key-value operations, or an empty slice for other tables.
@@ -88,7 +129,9 @@ impl LedgerWriteCommand {
             | LedgerRequest::Image(_)
             | LedgerRequest::Letter(_)
             | LedgerRequest::Link(_)
-            | LedgerRequest::ReserveUpload { .. } => &[],
+            | LedgerRequest::ReserveUpload { .. }
+            | LedgerRequest::Owner(_)
+            | LedgerRequest::Fenced { .. } => &[],
         }
     }
 
@@ -108,28 +151,13 @@ impl LedgerWriteCommand {
             LedgerRequest::Image(command) => IMAGE_RECORD_BYTES + BYTES_PER_RIGHT * command.rights_count(),
             LedgerRequest::Letter(command) => INBOX_ITEM_BYTES + command.size_bytes(),
             LedgerRequest::Link(command) => command.size_bytes(),
-        }
-    }
-
-    /// Returns whether the write spends a view of an image or revokes a user's views.
-    ///
-    /// Both may exceed the ledger's size limit by a margin, so that users can still open images and revoke access when
-    /// the ledger is full.
-    pub fn is_view(&self) -> bool {
-        match &self.request {
-            LedgerRequest::Image(command) => {
-                matches!(command.action, ImageRightsAction::View | ImageRightsAction::Revoke { .. })
-            }
-            LedgerRequest::Link(command) => matches!(command.action, ShareLinkAction::View { .. }),
-            LedgerRequest::Kv(_)
-            | LedgerRequest::User { .. }
-            | LedgerRequest::Letter(_)
-            | LedgerRequest::ReserveUpload { .. } => false,
+            LedgerRequest::Owner(command) => command.size_bytes(),
+            LedgerRequest::Fenced { .. } => self.unfenced().size_bytes(),
         }
     }
 
     /// Returns whether the write is allowed when the ledger is full: it only deletes keys, expels a user, replaces a
-    /// user's keys, or closes an inbox item or share link.
+    /// user's keys, raises a fence, or closes an inbox item or share link.
     pub fn is_allowed_when_full(&self) -> bool {
         match &self.request {
             LedgerRequest::Kv(operations) => {
@@ -145,6 +173,8 @@ impl LedgerWriteCommand {
             }
             LedgerRequest::Letter(command) => matches!(command.action, InboxAction::Close { .. }),
             LedgerRequest::Link(command) => matches!(command.action, ShareLinkAction::Close { .. }),
+            LedgerRequest::Owner(command) => command.action == OwnerAction::RaiseFence,
+            LedgerRequest::Fenced { .. } => self.unfenced().is_allowed_when_full(),
             // Whether an image command needs space depends on the ledger's contents, so the ledger decides that itself.
             LedgerRequest::Image(_) | LedgerRequest::ReserveUpload { .. } => false,
         }
@@ -287,7 +317,7 @@ pub struct LedgerCommandResult {
 pub enum LedgerCommandOutput {
     /// The result of each operation.
     Kv(Vec<KvOperationResult>),
-    /// The user command or upload reservation succeeded.
+    /// A command without further output succeeded.
     User,
     /// The output of an image command.
     Image(ImageRightsOutcome),

@@ -174,6 +174,11 @@ pub enum LedgerError {
     UploadsDiscarded,
     #[error("storage quota exceeded by discarded uploads that are still being deleted; hint: retry in 5 minutes")]
     UploadsAwaitDeletion,
+    /// The owner's fence or record is not the one that the sender saw.
+    #[error("another of your commands has changed your shares meanwhile; hint: run this command again")]
+    Outdated,
+    #[error("your record of shares exceeds its quota; hint: ask an administrator to raise limits.kept_user_mib")]
+    RecordIsFull,
 }
 
 impl LedgerError {
@@ -215,7 +220,8 @@ impl LedgerError {
             | LedgerError::UploadsDiscarded
             | LedgerError::UploadsAwaitDeletion
             | LedgerError::ToOneself => ProblemCode::Conflict,
-            LedgerError::TooMuchKept { .. } => ProblemCode::StorageFull,
+            LedgerError::TooMuchKept { .. } | LedgerError::RecordIsFull => ProblemCode::StorageFull,
+            LedgerError::Outdated => ProblemCode::Outdated,
         }
     }
 

@@ -28,6 +28,7 @@ pub mod message_summary;
 pub mod narration;
 pub mod network_faults;
 pub mod node_counters;
+pub mod owner;
 pub mod pasted_code;
 pub mod peer_frame;
 pub mod placement;

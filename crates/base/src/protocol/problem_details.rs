@@ -60,6 +60,8 @@ pub enum ProblemCode {
     OutcomeUnknown,
     /// Internal node error (500).
     Internal,
+    /// The request is based on a fence or a record that has changed since (412). It was not applied.
+    Outdated,
 }
 
 impl ProblemCode {
@@ -78,6 +80,7 @@ impl ProblemCode {
             ProblemCode::Conflict => 409,
             ProblemCode::WrongCluster => 409,
             ProblemCode::Forgotten => 410,
+            ProblemCode::Outdated => 412,
             ProblemCode::TooLarge => 413,
             ProblemCode::BadImage => 422,
             ProblemCode::CarrierTooSmall => 422,
@@ -118,6 +121,7 @@ impl ProblemCode {
             | ProblemCode::Conflict
             | ProblemCode::WrongCluster
             | ProblemCode::Forgotten
+            | ProblemCode::Outdated
             | ProblemCode::TooLarge
             | ProblemCode::BadImage
             | ProblemCode::CarrierTooSmall

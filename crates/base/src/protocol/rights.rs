@@ -145,11 +145,14 @@ impl ImageRightsAction {
         matches!(self, ImageRightsAction::View)
     }
 
-    /// Returns whether the action is accepted while the deduplication table, which stores results for retries, is full.
-    /// Views are accepted because they add nothing to that table. Actions that only reduce rights are accepted so that
-    /// an owner can stop the user who is filling it.
-    pub const fn is_allowed_when_dedup_full(&self) -> bool {
-        self.is_reevaluated_on_retry() || self.only_reduces_rights()
+    /// Returns whether the action leaves someone without access, now or at a set time.
+    pub const fn ends_access(&self) -> bool {
+        matches!(
+            self,
+            ImageRightsAction::Revoke { .. }
+                | ImageRightsAction::SetQuota { left: 0, .. }
+                | ImageRightsAction::Expire { at: Some(_) }
+        )
     }
 
     /// Returns whether the action can only reduce rights. Such actions are applied even when the ledger is full,
@@ -314,25 +317,4 @@ pub struct ImageRightsRecord {
     pub entries: u64,
     /// The latest hash in the audit chain.
     pub link: Link,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn full_deduplication_table_allows_only_views_and_reductions() {
-        let user = UserId([1; 32]);
-        for (action, is_allowed) in [
-            (ImageRightsAction::View, true),
-            (ImageRightsAction::Burn, true),
-            (ImageRightsAction::Revoke { user }, true),
-            (ImageRightsAction::Grant { user, views: 2 }, false),
-            (ImageRightsAction::SetQuota { user, left: 2 }, false),
-            (ImageRightsAction::Expire { at: None }, false),
-            (ImageRightsAction::Lease { views: 2, for_ms: 3 }, false),
-        ] {
-            assert_eq!(action.is_allowed_when_dedup_full(), is_allowed, "{action:?}");
-        }
-    }
 }

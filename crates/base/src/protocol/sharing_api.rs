@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::id::{ClusterId, ImageId, UserId};
+use crate::protocol::cluster_version::ClusterVersion;
 use crate::protocol::rights::{
     ImageAuditEntry, ImageRightsAction, Link, MAX_RIGHTS, MAX_VIEWS, UnwrappedAccessTerms, ViewBalance,
 };
@@ -35,6 +36,9 @@ pub struct ClusterIdentityResponse {
     /// Member URLs, as `https://host:port`, for failover when this node is unreachable.
     #[serde(default)]
     pub nodes: Vec<String>,
+    /// The cluster version.
+    #[serde(default, rename = "level")]
+    pub version: ClusterVersion,
 }
 
 /// Request body of `POST /api/v1/users`, signed with the keys being registered.

@@ -92,9 +92,13 @@ impl Cluster {
     ) -> Result<Response, ClientError> {
         // The offer is an inbox item, which the protocol calls a "letter".
         let path = format!("{}?letter={item_number}&from={offset}", route::BLOBS);
+        self.start_download(signer, &path).await
+    }
+
+    pub(super) async fn start_download(&self, signer: &UserRequestSigner, path: &str) -> Result<Response, ClientError> {
         let request_id = new_request_id();
         let get = |Attempt { url, .. }| {
-            let authorization = signer.authorization("GET", &path, BodyHash::from_body(&[]), request_id);
+            let authorization = signer.authorization("GET", path, BodyHash::from_body(&[]), request_id);
             let request = self.shared.driver.pool.client().get(format!("{url}{path}"));
             http::send(request.header("authorization", authorization).header(REQUEST_ID, request_id.to_string()))
         };

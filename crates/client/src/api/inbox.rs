@@ -8,6 +8,7 @@ use reqwest::Method;
 
 use super::cluster_client::Cluster;
 use super::error::ClientError;
+use super::http::to_json;
 use super::request_signer::{UserRequestSigner, new_request_id};
 
 impl Cluster {
@@ -23,6 +24,16 @@ impl Cluster {
         request: &InboxRequest,
     ) -> Result<InboxResponse, ClientError> {
         self.post_signed(signer, id, route::INBOX, request).await
+    }
+
+    /// Approves a request for views, with the owner's fence.
+    pub(crate) async fn send_approval(
+        &self,
+        signer: &UserRequestSigner,
+        approval: &InboxRequest,
+        fence: Option<u64>,
+    ) -> Result<InboxResponse, ClientError> {
+        self.send_fenced(signer, new_request_id(), Method::POST, route::INBOX, to_json(approval)?, fence).await
     }
 
     /// Returns the signer's sent and received inbox items, oldest first.

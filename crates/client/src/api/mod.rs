@@ -30,6 +30,7 @@ mod network_faults;
 mod node_calls;
 mod node_identity;
 pub mod node_poll;
+mod owner;
 #[cfg(test)]
 mod paging_tests;
 mod pinned_ca;

@@ -41,9 +41,10 @@ impl Cluster {
         &self,
         signer: &UserRequestSigner,
         request: &PutShareLinkRequest,
+        fence: Option<u64>,
     ) -> Result<CreateShareLinkResponse, ClientError> {
         let body = serde_json::to_vec(request).expect("request should serialize to JSON");
-        self.send_signed(signer, new_request_id(), Method::PUT, route::SHARE_LINKS, body).await
+        self.send_fenced(signer, new_request_id(), Method::PUT, route::SHARE_LINKS, body, fence).await
     }
 
     /// Revokes a share link.

@@ -4,6 +4,7 @@
 
 use image_cloud_base::id::{ImageId, NodeId, RequestId, UserId};
 use image_cloud_base::protocol::job::route::REQUEST_ID;
+use image_cloud_base::protocol::owner::route::FENCE_HEADER;
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::rights::ImageRightsAction;
 use image_cloud_base::protocol::sharing_api::{
@@ -160,7 +161,18 @@ impl Cluster {
         id: RequestId,
         request: &ImageRightsActionRequest,
     ) -> Result<ImageRightsActionResponse, ClientError> {
-        self.post_signed_as(IMAGE_ACTION, signer, id, route::RIGHTS, request).await
+        self.apply_fenced_action(signer, id, request, None).await
+    }
+
+    /// Like [`apply_rights_action`](Self::apply_rights_action), with the owner's fence.
+    pub(crate) async fn apply_fenced_action(
+        &self,
+        signer: &UserRequestSigner,
+        id: RequestId,
+        request: &ImageRightsActionRequest,
+        fence: Option<u64>,
+    ) -> Result<ImageRightsActionResponse, ClientError> {
+        self.post_image_action(signer, id, route::RIGHTS, to_json(request)?, fence).await
     }
 
     /// Changes the permissions of one of the signer's images, identified by its ID instead of its header.
@@ -174,8 +186,20 @@ impl Cluster {
         image: ImageId,
         action: ImageRightsAction,
     ) -> Result<ImageRightsActionResponse, ClientError> {
+        self.apply_fenced_owner_action(signer, id, image, action, None).await
+    }
+
+    /// Like [`apply_owner_action`](Self::apply_owner_action), with the owner's fence.
+    pub(crate) async fn apply_fenced_owner_action(
+        &self,
+        signer: &UserRequestSigner,
+        id: RequestId,
+        image: ImageId,
+        action: ImageRightsAction,
+        fence: Option<u64>,
+    ) -> Result<ImageRightsActionResponse, ClientError> {
         let path = route::IMAGE_RIGHTS.replace("{image}", &image.to_string());
-        self.post_signed_as(IMAGE_ACTION, signer, id, &path, &action).await
+        self.post_image_action(signer, id, &path, to_json(&action)?, fence).await
     }
 
     /// Like [`apply_rights_action`](Self::apply_rights_action), but also returns the nodes that were tried.
@@ -193,7 +217,8 @@ impl Cluster {
             Err(error) => return (Vec::new(), Err(error)),
         };
         let on_attempt = |node_url: &str| attempted_urls.lock().push(node_url.to_owned());
-        let call = SignedCall { signer, id, method: Method::POST, path: route::RIGHTS, body, kind: IMAGE_ACTION };
+        let call =
+            SignedCall { signer, id, method: Method::POST, path: route::RIGHTS, body, kind: IMAGE_ACTION, fence: None };
         let result = self.run_signed_call(call, on_attempt).await;
 
         let mut attempted_urls = attempted_urls.into_inner();
@@ -269,7 +294,20 @@ impl Cluster {
         path: &str,
         body: &impl Serialize,
     ) -> Result<T, ClientError> {
-        let call = SignedCall { signer, id, method: Method::POST, path, body: to_json(body)?, kind };
+        let call = SignedCall { signer, id, method: Method::POST, path, body: to_json(body)?, kind, fence: None };
+        let (_, response) = self.run_signed_call(call, |_| {}).await?;
+        Ok(response)
+    }
+
+    async fn post_image_action(
+        &self,
+        signer: &UserRequestSigner,
+        id: RequestId,
+        path: &str,
+        body: Vec<u8>,
+        fence: Option<u64>,
+    ) -> Result<ImageRightsActionResponse, ClientError> {
+        let call = SignedCall { signer, id, method: Method::POST, path, body, kind: IMAGE_ACTION, fence };
         let (_, response) = self.run_signed_call(call, |_| {}).await?;
         Ok(response)
     }
@@ -284,9 +322,22 @@ impl Cluster {
         path: &str,
         body: Vec<u8>,
     ) -> Result<T, ClientError> {
+        self.send_fenced(signer, id, method, path, body, None).await
+    }
+
+    /// Like [`send_signed`](Self::send_signed), with the owner's fence.
+    pub(super) async fn send_fenced<T: DeserializeOwned + Send>(
+        &self,
+        signer: &UserRequestSigner,
+        id: RequestId,
+        method: Method,
+        path: &str,
+        body: Vec<u8>,
+        fence: Option<u64>,
+    ) -> Result<T, ClientError> {
         let guard = WriteGuard::default();
         let kind = if method == Method::GET { CallKind::Read } else { CallKind::GuardedWrite(&guard) };
-        let call = SignedCall { signer, id, method, path, body, kind };
+        let call = SignedCall { signer, id, method, path, body, kind, fence };
         let (_, response) = self.run_signed_call(call, |_| {}).await?;
         Ok(response)
     }
@@ -298,14 +349,17 @@ impl Cluster {
         call: SignedCall<'_>,
         on_attempt: impl Fn(&str) + Sync,
     ) -> Result<(String, T), ClientError> {
-        let SignedCall { signer, id, method, path, body, kind } = call;
+        let SignedCall { signer, id, method, path, body, kind, fence } = call;
         let hash = BodyHash::from_body(&body);
         let build_request = |node_url: &str| -> RequestBuilder {
             on_attempt(node_url);
             let request = self.shared.driver.pool.client().request(method.clone(), format!("{node_url}{path}"));
-            let request = request
+            let mut request = request
                 .header("authorization", signer.authorization(method.as_str(), path, hash, id))
                 .header(REQUEST_ID, id.to_string());
+            if let Some(fence) = fence {
+                request = request.header(FENCE_HEADER, fence);
+            }
             if body.is_empty() {
                 request
             } else {
@@ -325,6 +379,7 @@ struct SignedCall<'a> {
     /// The JSON body, which is empty if the request has none.
     body: Vec<u8>,
     kind: CallKind<'a>,
+    fence: Option<u64>,
 }
 
 async fn read_url_and_json<T: DeserializeOwned>(response: reqwest::Response) -> Result<(String, T), NodeRequestError> {

@@ -21,6 +21,7 @@ use image_cloud_base::config::secrets::random_bytes;
 use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::identity::{BlobKey, ShareLinkSecret};
 use image_cloud_base::protocol::blobs::FileHash;
+use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::rights::{ImageRightsAction, MAX_VIEWS};
 use image_cloud_base::protocol::share_links::{
     CreateShareLinkRequest, CreateShareLinkResponse, MAX_IMAGES_PER_EDITABLE_LINK, MAX_LINK_TTL_MS,
@@ -34,12 +35,13 @@ use zeroize::Zeroizing;
 
 use super::allowance::limit;
 use super::link_manifest::{ManifestImageEntry, ShareLinkManifest, ThumbnailSeed};
+use super::permissions::MAX_FENCED_ATTEMPTS;
 use super::share::is_rejection;
 use super::{
     CreatedShareLink, DecryptedShareLink, PreviewMetadata, ShareLinkImageCopy, ShareLinkOptions, ShareOptions,
     SharingError, UserSession,
 };
-use crate::api::new_request_id;
+use crate::api::{ClientError, new_request_id};
 use crate::keystore::CatalogEntry;
 
 /// Retry policy for fetching a share link's manifest.
@@ -59,6 +61,8 @@ pub struct ShareLinkEditor<'a> {
     until: UnixMillis,
     /// The views of each added image. `None` means unlimited.
     views: Option<u64>,
+    /// The owner's fence, which keeps a delayed commit from undoing a revocation.
+    pub(super) fence: Option<u64>,
 }
 
 struct PublishedLink {
@@ -112,6 +116,7 @@ impl UserSession {
             added: Mutex::default(),
             until: options.until,
             views: options.views,
+            fence: None,
         })
     }
 
@@ -171,6 +176,7 @@ impl UserSession {
             manifest,
             added: Mutex::default(),
             views,
+            fence: None,
         })
     }
 
@@ -418,7 +424,21 @@ impl ShareLinkEditor<'_> {
         };
         let previous_list = self.published.as_ref().map(|published| published.manifest_hash);
         let change = ShareLinkChange { previous_list, removed, resets_views: false };
-        Ok(session.cluster.put_share_link(signer, &PutShareLinkRequest { link, change }).await?)
+        Ok(self.put(&PutShareLinkRequest { link, change }).await?)
+    }
+
+    /// A command that is still running passes a raised fence, and then takes back what the new blocks bar.
+    async fn put(&self, request: &PutShareLinkRequest) -> Result<CreateShareLinkResponse, ClientError> {
+        let (cluster, signer) = (&self.session.cluster, self.session.signer());
+        let mut result = cluster.put_share_link(signer, request, self.fence).await;
+        for _ in 1..MAX_FENCED_ATTEMPTS {
+            if !result.as_ref().is_err_and(|error| error.problem_code() == Some(ProblemCode::Outdated)) {
+                break;
+            }
+            let fence = cluster.owner_state(signer, None).await?.fence;
+            result = cluster.put_share_link(signer, request, Some(fence)).await;
+        }
+        result
     }
 
     /// Returns the images that the link has in the ledger, but not after the commit.
@@ -436,7 +456,7 @@ impl ShareLinkEditor<'_> {
         let size_limits = ImageSizeLimits::default();
         for image in self.removed_images() {
             if link.rights.get(&image).is_some_and(|balance| !balance.is_revoked) {
-                self.session.act_by_id(image, revoke, new_request_id(), &size_limits).await?;
+                self.session.act_by_id(image, revoke, new_request_id(), &size_limits, self.fence).await?;
             }
         }
         Ok(())

@@ -27,7 +27,7 @@ pub struct ImageList {
 }
 
 impl UserSession {
-    /// Returns the images that the user sealed on this machine, plus those sealed elsewhere that have been opened.
+    /// Returns the images in this machine's catalog, plus those sealed elsewhere that have been opened.
     pub async fn images(&self, limits: &ImageSizeLimits) -> Result<Vec<OwnedImage>, SharingError> {
         let catalog = self.identity.catalog_entries()?;
         Ok(self.list_images(&catalog, limits).await?.images)

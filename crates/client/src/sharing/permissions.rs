@@ -18,6 +18,9 @@ use crate::api::{ClientError, new_request_id};
 /// The maximum number of concurrent rights queries.
 pub(super) const MAX_CONCURRENT_QUERIES: usize = 16;
 
+/// A fenced request is rejected again only if yet another revocation has started meanwhile.
+pub(super) const MAX_FENCED_ATTEMPTS: usize = 16;
+
 type ActionResult = Result<ImageRightsActionResponse, ClientError>;
 
 impl UserSession {
@@ -31,28 +34,38 @@ impl UserSession {
         action: ImageRightsAction,
         id: RequestId,
     ) -> Result<ImageRightsActionResponse, ClientError> {
-        let result = self.cluster.apply_rights_action(self.signer(), id, &file.request(action)).await;
+        self.act_with_fence(file, action, id, None).await
+    }
+
+    pub(super) async fn act_with_fence(
+        &self,
+        file: &SealedImageFile,
+        action: ImageRightsAction,
+        id: RequestId,
+        fence: Option<u64>,
+    ) -> ActionResult {
+        let result = self.cluster.apply_fenced_action(self.signer(), id, &file.request(action), fence).await;
         self.note_action(file.image, action, &result);
         result
     }
 
     /// Like [`act`](Self::act), for one of the user's own images. Needs neither its file nor a local record.
-    #[doc(hidden)]
-    pub async fn act_by_id(
+    pub(super) async fn act_by_id(
         &self,
         image: ImageId,
         action: ImageRightsAction,
         id: RequestId,
         limits: &ImageSizeLimits,
+        fence: Option<u64>,
     ) -> ActionResult {
         // The cluster learns of an image from its header, when the image is first used. An ID alone does not work
         // before that, so send the header if a local record has it.
         if let Some(entry) = self.identity.current_or_retired_entry(image)
             && let Some(file) = SealedImageFile::from_catalog_entry(&entry, limits.clone())
         {
-            return self.act(&file, action, id).await;
+            return self.act_with_fence(&file, action, id, fence).await;
         }
-        let result = self.cluster.apply_owner_action(self.signer(), id, image, action).await;
+        let result = self.cluster.apply_fenced_owner_action(self.signer(), id, image, action, fence).await;
         self.note_action(image, action, &result);
         result
     }

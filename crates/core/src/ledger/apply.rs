@@ -7,7 +7,7 @@
 //! | one that changes an image's rights, including a view | in the image's record | the record's lifetime |
 //! | an invitation or a key reset | as a receipt in the user table | until it expires |
 //! | a rejected view | nowhere, because the client repeats it with the same ID until it has the image | |
-//! | one whose signature is rejected | nowhere, so that the caller can sign it again | |
+//! | one whose signature or fence is rejected | nowhere, so that the caller can renew that | |
 //! | any other | in `Ledger::command_results` | as long as its signature can be valid |
 //!
 //! Before cluster version 10, a key reset has no receipt, and the last row covers only image commands. A duplicate of
@@ -44,10 +44,23 @@ impl Ledger {
     /// Applies a write atomically at log index `commit`. A duplicate request ID returns the original result and changes
     /// nothing.
     pub fn apply(&mut self, commit: u64, write: &LedgerWriteCommand) -> LedgerCommandResult {
-        let attempt = match &write.request {
+        // `Err` is a rejection that is not cached, such as a bad signature or a reused ID. Any other rejection is
+        // already part of a `LedgerCommandResult`.
+        self.try_apply(commit, write).unwrap_or_else(|reason| self.build_result(commit, Err(reason)))
+    }
+
+    fn try_apply(&mut self, commit: u64, write: &LedgerWriteCommand) -> Result<LedgerCommandResult, LedgerError> {
+        match &write.request {
             LedgerRequest::Kv(operations) => self.apply_kv(commit, write, operations),
             LedgerRequest::User { signed, command } => self.apply_user(commit, write, *signed, command),
-            LedgerRequest::Image(command) => self.apply_image(commit, write, command),
+            LedgerRequest::Image(command) => {
+                let has_fence = self.version >= ClusterVersion::OWNER_TABLE;
+                if has_fence && command.action.ends_access() && !self.is_duplicate(write) {
+                    let owner = self.authenticate(write, Some(command.signed))?;
+                    self.owners.raise_fence(owner);
+                }
+                self.apply_image(commit, write, command)
+            }
             LedgerRequest::Letter(command) => {
                 self.apply_signed(commit, write, Some(command.signed), |ledger, caller| {
                     ledger.apply_inbox(commit, caller, write, command).map(LedgerCommandOutput::Letter)
@@ -61,14 +74,26 @@ impl Ledger {
                     Ok(LedgerCommandOutput::User)
                 })
             }
-        };
-        // `Err` is a rejection that is not cached, such as a bad signature or a reused ID. Any other rejection is
-        // already part of a `LedgerCommandResult`.
-        attempt.unwrap_or_else(|reason| self.build_result(commit, Err(reason)))
+            LedgerRequest::Owner(command) => self.apply_signed(commit, write, Some(command.signed), |ledger, owner| {
+                ledger.apply_owner_action(owner, &command.action)?;
+                Ok(LedgerCommandOutput::User)
+            }),
+            LedgerRequest::Fenced { fence, request } => {
+                let owner = self.authenticate(write, request.signed())?;
+                let write = write.unfenced();
+                self.check_fence(owner, &write, *fence)?;
+                match &write.request {
+                    // This bypasses the arm above, which would raise the fence.
+                    LedgerRequest::Image(command) => self.apply_image(commit, &write, command),
+                    _ => self.try_apply(commit, &write),
+                }
+            }
+        }
     }
 
     /// Whether the write's result is already known, so that applying it changes nothing.
     pub fn is_duplicate(&self, write: &LedgerWriteCommand) -> bool {
+        let write = &*write.unfenced();
         let fingerprint = fingerprint(&write.request);
         let lookup = match write.request {
             LedgerRequest::Kv(_) => self.lookup_kv_write(write, fingerprint),

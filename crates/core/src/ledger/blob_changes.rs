@@ -13,8 +13,8 @@ impl Ledger {
         self.uploads.reserved()
     }
 
-    /// Returns the blob references of this ledger that `other` lacks. A blob has one reference for each owner who
-    /// offers it, and one for each owner who links it. If one ledger is an earlier state of the other, the cost is
+    /// Returns the blob references of this ledger that `other` lacks. A blob has one reference for each owner and
+    /// table that uses it. If one ledger is an earlier state of the other, the cost is
     /// proportional to the difference.
     ///
     /// If the ledgers differ in which users are expelled, this returns all valid references instead. An expelled user's
@@ -26,9 +26,9 @@ impl Ledger {
         let empty = Ledger::default();
         let needs_all_references = self.users.differs_in_expelled_users(&other.users);
         let baseline = if needs_all_references { &empty } else { other };
-        let offers = self.inbox.offer_blobs().ref_counts().added_since(baseline.inbox.offer_blobs().ref_counts());
-        let links = self.share_links.ref_counts().added_since(baseline.share_links.ref_counts());
-        let valid_references = offers.chain(links).filter(|(owner, _)| self.users.can_hold_rights(*owner));
+        let tables = self.all_ref_counts().into_iter().zip(baseline.all_ref_counts());
+        let added = tables.flat_map(|(counts, earlier)| counts.added_since(earlier));
+        let valid_references = added.filter(|(owner, _)| self.users.can_hold_rights(*owner));
         valid_references.map(|(_, blob)| blob).collect()
     }
 }

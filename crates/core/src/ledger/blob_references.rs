@@ -10,6 +10,7 @@ use image_cloud_base::protocol::blobs::BlobRef;
 use image_cloud_base::protocol::ledger::LedgerError;
 
 use super::Ledger;
+use super::blobs::BlobRefCounts;
 use super::uploads::UploadDecision;
 
 /// How far an upload may exceed the storage quota. Removing an image from a share link requires uploading a new
@@ -22,8 +23,13 @@ impl Ledger {
     /// Returns the blobs that the nodes must store. Blobs of expelled owners are excluded.
     pub fn referenced_blobs(&self) -> BTreeSet<BlobRef> {
         let can_share = |owner| self.users.can_hold_rights(owner);
-        let blobs = self.inbox.offer_blobs().ref_counts().iter().chain(self.share_links.ref_counts().iter());
+        let blobs = self.all_ref_counts().into_iter().flat_map(BlobRefCounts::iter);
         blobs.filter(|(owner, _)| can_share(*owner)).map(|(_, blob)| blob).collect()
+    }
+
+    /// The references of offers, of share links and of owners' records.
+    pub(super) fn all_ref_counts(&self) -> [&BlobRefCounts; 3] {
+        [self.inbox.offer_blobs().ref_counts(), self.share_links.ref_counts(), self.owners.ref_counts()]
     }
 
     /// Returns the blob of an offer that the user sent or received, or the image list blob of one of the user's share
@@ -39,10 +45,9 @@ impl Ledger {
         self.share_links.get(link_id).map(|link| link.list)
     }
 
-    /// Whether an offer or a share link of `owner` references the blob.
+    /// Whether an offer, a share link or the record of `owner` references the blob.
     pub(super) fn references(&self, owner: UserId, blob: BlobRef) -> bool {
-        self.inbox.offer_blobs().ref_counts().contains(owner, blob)
-            || self.share_links.ref_counts().contains(owner, blob)
+        self.all_ref_counts().iter().any(|counts| counts.contains(owner, blob))
     }
 
     /// Marks a blob for prompt deletion, unless its owner still shares it with someone else.

@@ -8,8 +8,9 @@ use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::codec;
 use image_cloud_base::protocol::inbox::{InboxAction, InboxItemKind, InboxLedgerCommand, NewInboxItem, UserPresence};
 use image_cloud_base::protocol::ledger::{
-    CommandCaller, LedgerCommandResult, LedgerError, LedgerRequest, LedgerTime, LedgerWriteCommand,
+    CommandCaller, FencedRequest, LedgerCommandResult, LedgerError, LedgerRequest, LedgerTime, LedgerWriteCommand,
 };
+use image_cloud_base::protocol::owner::{OwnerAction, OwnerCommand, RecordPart, RecordWrite};
 use image_cloud_base::protocol::rights::{ImageRightsAction, ImageRightsCommand, UnwrappedAccessTerms};
 use image_cloud_base::protocol::share_links::{NewShareLink, ShareLinkAction, ShareLinkChange, ShareLinkCommand};
 use image_cloud_base::protocol::user::{
@@ -27,40 +28,40 @@ const NAMES: [&str; 3] = ["alice", "bob", "carol"];
 
 #[rustfmt::skip]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Kind {
+pub(super) enum Kind {
     Grant, Quota, Revoke, Expire, AllowReturns, View, Burn, Lease, Return, Offer, OfferBlob, Request, Approve,
-    Close, Fetched, Appear, MakeLink, PutLink, CloseLink, Upload, Register, Rotate, Invite, Reset, Expel,
+    Close, Fetched, Appear, MakeLink, PutLink, CloseLink, Upload, RaiseFence, WriteRecord, Register, Rotate, Invite, Reset, Expel,
 }
 
 #[rustfmt::skip]
-const KINDS: [Kind; 25] = {
+const KINDS: [Kind; 27] = {
     use Kind::*;
     [Grant, Quota, Revoke, Expire, AllowReturns, View, Burn, Lease, Return, Offer, OfferBlob, Request, Approve,
-     Close, Fetched, Appear, MakeLink, PutLink, CloseLink, Upload, Register, Rotate, Invite, Reset, Expel]
+     Close, Fetched, Appear, MakeLink, PutLink, CloseLink, Upload, RaiseFence, WriteRecord, Register, Rotate, Invite, Reset, Expel]
 };
 
-fn keys(user: usize, generation: u8) -> UserPublicKeys {
+pub(super) fn keys(user: usize, generation: u8) -> UserPublicKeys {
     UserPublicKeys { signing: PublicKey([user as u8; 32]), agreement: PublicKey([generation; 32]) }
 }
 
-fn user_id(user: usize) -> UserId {
+pub(super) fn user_id(user: usize) -> UserId {
     keys(user, 0).user()
 }
 
-fn blob(number: u8) -> BlobRef {
+pub(super) fn blob(number: u8) -> BlobRef {
     BlobRef { hash: FileHash([number; 32]), bytes: 10 }
 }
 
 /// A cluster in which alice owns every image.
-struct History {
-    ledger: Ledger,
-    random: SmallRng,
-    now: u64,
+pub(super) struct History {
+    pub ledger: Ledger,
+    pub random: SmallRng,
+    pub now: u64,
     commit: u64,
 }
 
 impl History {
-    fn new(version: ClusterVersion, seed: u64) -> History {
+    pub fn new(version: ClusterVersion, seed: u64) -> History {
         let mut history =
             History { ledger: Ledger::default(), random: SmallRng::seed_from_u64(seed), now: START, commit: 0 };
         history.ledger.upgrade(version);
@@ -71,23 +72,23 @@ impl History {
         history
     }
 
-    fn apply(&mut self, write: &LedgerWriteCommand) -> LedgerCommandResult {
+    pub fn apply(&mut self, write: &LedgerWriteCommand) -> LedgerCommandResult {
         self.advance(0);
         self.ledger.apply(self.commit, write)
     }
 
-    fn advance(&mut self, elapsed_ms: u64) {
+    pub fn advance(&mut self, elapsed_ms: u64) {
         (self.now, self.commit) = (self.now + elapsed_ms, self.commit + 1);
         self.ledger.advance(LedgerTime(self.now), UnixMillis(self.now));
     }
 
     /// Signs with a clock that is as wrong as the cluster permits.
-    fn sign(&mut self, keys: UserPublicKeys) -> SignatureKeyAndTime {
+    pub fn sign(&mut self, keys: UserPublicKeys) -> SignatureKeyAndTime {
         let at = self.now - MAX_SIGNATURE_SKEW_MS + self.random.random_range(0..=2) * MAX_SIGNATURE_SKEW_MS;
         SignatureKeyAndTime { key: keys.id(), at: UnixMillis(at) }
     }
 
-    fn write(&mut self, caller: CommandCaller, request: LedgerRequest) -> LedgerWriteCommand {
+    pub fn write(&mut self, caller: CommandCaller, request: LedgerRequest) -> LedgerWriteCommand {
         LedgerWriteCommand { caller, id: RequestId(self.random.random()), request }
     }
 
@@ -98,7 +99,7 @@ impl History {
     }
 
     /// Generates a command with few distinct targets, so that commands often undo each other.
-    fn command(&mut self, kind: Kind) -> LedgerWriteCommand {
+    pub fn command(&mut self, kind: Kind) -> LedgerWriteCommand {
         let (node, until) = (NodeId(1), UnixMillis(self.now + DAY_MS));
         let (other, choice, views) =
             (self.random.random_range(1..3), self.random.random_range(0..2_u8), self.random.random_range(1..4));
@@ -128,6 +129,7 @@ impl History {
         };
         let inbox = |action| LedgerRequest::Letter(Box::new(InboxLedgerCommand { node, signed, action }));
         let links = |action| LedgerRequest::Link(Box::new(ShareLinkCommand { node, signed: Some(signed), action }));
+        let owner = |action| LedgerRequest::Owner(Box::new(OwnerCommand { signed, action }));
         let admin = |command| LedgerRequest::User { signed: None, command };
         let request = match kind {
             Kind::Grant => rights(ImageRightsAction::Grant { user, views }),
@@ -161,6 +163,12 @@ impl History {
             Kind::Upload => {
                 LedgerRequest::ReserveUpload { signed, blob: blob(self.random.random_range(0..12)), quota_bytes: 50 }
             }
+            Kind::RaiseFence => owner(OwnerAction::RaiseFence),
+            Kind::WriteRecord => {
+                let last = self.ledger.owners.record(user_id(0)).next_back().map(|part| part.file.hash);
+                let parts = vec![RecordPart { file: blob(self.random.random_range(0..12)), inline: None }];
+                owner(OwnerAction::WriteRecord(RecordWrite { last, keep: u64::from(choice), parts, max_bytes: 100 }))
+            }
             Kind::Register => {
                 let keys = keys(other, self.random.random());
                 return self.registration(other, keys);
@@ -176,6 +184,20 @@ impl History {
             Kind::Reset => admin(UserAccountCommand::Reset { user, until }),
             Kind::Expel => admin(UserAccountCommand::Expel { user }),
         };
+        let fence = self.ledger.owners.fence(user_id(signer));
+        let is_fenced = self.ledger.version >= ClusterVersion::OWNER_TABLE && self.random.random();
+        let request = match request {
+            LedgerRequest::Image(command) if is_fenced => {
+                LedgerRequest::Fenced { fence, request: FencedRequest::Image(command) }
+            }
+            LedgerRequest::Letter(command) if is_fenced => {
+                LedgerRequest::Fenced { fence, request: FencedRequest::Letter(command) }
+            }
+            LedgerRequest::Link(command) if is_fenced => {
+                LedgerRequest::Fenced { fence, request: FencedRequest::Link(command) }
+            }
+            request => request,
+        };
         let is_admin = matches!(request, LedgerRequest::User { signed: None, .. });
         self.write(if is_admin { CommandCaller::Administrator } else { CommandCaller::User(user_id(signer)) }, request)
     }
@@ -185,9 +207,16 @@ impl History {
 fn retry(write: &LedgerWriteCommand, delay_ms: u64) -> LedgerWriteCommand {
     let mut write = write.clone();
     let (node, signed) = match &mut write.request {
-        LedgerRequest::Image(command) => (Some(&mut command.node), Some(&mut command.signed)),
-        LedgerRequest::Letter(command) => (Some(&mut command.node), Some(&mut command.signed)),
-        LedgerRequest::Link(command) => (Some(&mut command.node), command.signed.as_mut()),
+        LedgerRequest::Image(command) | LedgerRequest::Fenced { request: FencedRequest::Image(command), .. } => {
+            (Some(&mut command.node), Some(&mut command.signed))
+        }
+        LedgerRequest::Letter(command) | LedgerRequest::Fenced { request: FencedRequest::Letter(command), .. } => {
+            (Some(&mut command.node), Some(&mut command.signed))
+        }
+        LedgerRequest::Owner(command) => (None, Some(&mut command.signed)),
+        LedgerRequest::Link(command) | LedgerRequest::Fenced { request: FencedRequest::Link(command), .. } => {
+            (Some(&mut command.node), command.signed.as_mut())
+        }
         LedgerRequest::User { signed, .. } => (None, signed.as_mut()),
         LedgerRequest::ReserveUpload { signed, .. } => (None, Some(signed)),
         LedgerRequest::Kv(_) => (None, None),
@@ -203,7 +232,7 @@ fn is_signature_rejected(result: &LedgerCommandResult) -> bool {
 }
 
 /// Runs one history. Returns the kinds of command that succeeded, or the first duplicates that had an effect.
-fn run(version: ClusterVersion, seed: u64) -> Result<BTreeSet<Kind>, String> {
+fn run(version: ClusterVersion, upgraded: ClusterVersion, seed: u64) -> Result<BTreeSet<Kind>, String> {
     const STEPS: usize = 120;
     let mut history = History::new(version, seed);
     let (mut sent, mut succeeded) = (Vec::new(), BTreeSet::new());
@@ -211,6 +240,13 @@ fn run(version: ClusterVersion, seed: u64) -> Result<BTreeSet<Kind>, String> {
         // A ban is permanent, and a reset lasts until the next registration.
         let kind = if step + 5 == STEPS { Kind::Expel } else { KINDS[history.random.random_range(0..KINDS.len() - 1)] };
         let kind = if kind == Kind::Reset && step < STEPS / 2 { Kind::Grant } else { kind };
+        // The history is upgraded after a third of its steps.
+        if step == STEPS / 3 {
+            history.ledger.upgrade(upgraded);
+        }
+        let is_supported = history.ledger.version >= ClusterVersion::OWNER_TABLE;
+        let kind =
+            if matches!(kind, Kind::RaiseFence | Kind::WriteRecord) && !is_supported { Kind::Grant } else { kind };
         let write = history.command(kind);
         let result = history.apply(&write);
         succeeded.extend(result.outcome.is_ok().then_some(kind));
@@ -240,13 +276,18 @@ fn run(version: ClusterVersion, seed: u64) -> Result<BTreeSet<Kind>, String> {
     }
     let results = &history.ledger.command_results;
     assert_eq!(&codec::decode::<super::DedupTable>(&codec::encode(results).unwrap()).unwrap(), results);
+    let owners = &history.ledger.owners;
+    assert_eq!(&codec::decode::<super::OwnerTable>(&codec::encode(owners).unwrap()).unwrap(), owners);
     Ok(succeeded)
 }
 
 #[test]
 fn late_duplicates_change_nothing() {
     let seeds = std::env::var("SEEDS").map_or(12, |seeds| seeds.parse::<u64>().unwrap().max(12));
-    let run = |seed| run(ClusterVersion::COMMAND_DEDUPLICATION, seed).unwrap_or_else(|error| panic!("{seed}: {error}"));
+    let run = |seed| {
+        run(ClusterVersion::COMMAND_DEDUPLICATION, ClusterVersion::NEWEST, seed)
+            .unwrap_or_else(|error| panic!("{seed}: {error}"))
+    };
     let succeeded: BTreeSet<Kind> = (0..seeds).flat_map(run).collect();
     assert_eq!(succeeded, KINDS.into(), "every kind of command must succeed in some history");
 }
@@ -254,7 +295,7 @@ fn late_duplicates_change_nothing() {
 /// Shows that the check can fail, and that the logs of version 9 are still applied by their own rules.
 #[test]
 fn late_duplicates_are_applied_again_in_version_9() {
-    assert!(run(ClusterVersion(9), 0).is_err());
+    assert!(run(ClusterVersion(9), ClusterVersion(9), 0).is_err());
 }
 
 #[test]

@@ -64,6 +64,10 @@ const AUDIT_ENTRY_BYTES: u64 = 384;
 /// from filling the ledger.
 pub(super) const MAX_BYTES_PER_OWNER: u64 = 64 << 20;
 
+/// How far commands that take access away may exceed [`MAX_BYTES_PER_OWNER`]. An image that nobody has opened needs a
+/// record to be revoked, and could otherwise be opened once space is freed.
+const TAKING_AWAY_RESERVE_BYTES: u64 = 64 << 20;
+
 /// Maximum number of lease returns per user and image. A returned lease costs no views but adds two audit entries, so
 /// without a limit a recipient could exhaust the owner's quota.
 const MAX_RETURNS_PER_USER: u64 = 64;
@@ -246,7 +250,10 @@ impl ImageTable {
             return Ok(AppliedCommandOutput { commit: context.commit, output, is_recorded: false });
         }
 
-        self.check_owner_has_space(owner, new_record.as_ref(), action)?;
+        let may_use_reserve = context.version >= ClusterVersion::TAKING_AWAY_FITS
+            && record.state.is_only_reduced_by(action, context.latest_timestamp);
+        let limit = MAX_BYTES_PER_OWNER + if may_use_reserve { TAKING_AWAY_RESERVE_BYTES } else { 0 };
+        self.check_owner_has_space(owner, new_record.as_ref(), action, limit)?;
         self.update(image, owner, new_record, |record| {
             record.state = new_state;
             if let ImageRightsAction::Return { lease: lease_id, views } = *action {
@@ -265,10 +272,11 @@ impl ImageTable {
         owner: UserId,
         new_record: Option<&LedgerImageRecord>,
         action: &ImageRightsAction,
+        limit: u64,
     ) -> Result<(), LedgerError> {
         let new_record_bytes = new_record.map_or(0, LedgerImageRecord::footprint_bytes);
         let added_bytes = new_record_bytes + RIGHT_BYTES + AUDIT_ENTRY_BYTES;
-        let is_within_quota = self.owner_bytes(owner) + added_bytes <= MAX_BYTES_PER_OWNER;
+        let is_within_quota = self.owner_bytes(owner) + added_bytes <= limit;
         let is_exempt = new_record.is_none() && action.only_reduces_rights();
         if is_within_quota || is_exempt { Ok(()) } else { Err(LedgerError::OwnerIsFull) }
     }
@@ -310,6 +318,19 @@ impl ImageTable {
                 is_duplicate || is_owner_view(&record.terms, caller, &command.action)
             }
             None => command.terms.as_ref().is_some_and(|terms| is_owner_view(terms, caller, &command.action)),
+        }
+    }
+
+    /// Whether the command widens no access. Only a recipient's `Burn` and the owner's commands count.
+    pub fn only_takes_away(&self, caller: UserId, command: &ImageRightsCommand, now: UnixMillis) -> bool {
+        let takes_away = |terms: &UnwrappedAccessTerms, state: &ImageRightsState| {
+            let is_permitted = terms.owner == caller || !command.action.is_owner_only();
+            is_permitted && state.is_only_reduced_by(&command.action, now)
+        };
+        match (self.records.get(&command.image), &command.terms) {
+            (Some(record), _) => takes_away(&record.terms, &record.state),
+            (None, Some(terms)) => takes_away(terms, &ImageRightsState::new(terms)),
+            (None, None) => false,
         }
     }
 

@@ -5,8 +5,8 @@
 use image_cloud_base::protocol::cluster_version::ClusterVersion;
 
 use super::{
-    ImageTombstoneTable, InboxTable, Ledger, ShareLinkTable, UploadTable, UserKeyResetTable, WithdrawnBlobTable,
-    WriteHistory,
+    ImageTombstoneTable, InboxTable, Ledger, OwnerTable, ShareLinkTable, UploadTable, UserKeyResetTable,
+    WithdrawnBlobTable, WriteHistory,
 };
 
 impl Ledger {
@@ -76,5 +76,13 @@ impl Ledger {
 
     pub fn with_write_history(self, write_history: WriteHistory) -> Ledger {
         Ledger { write_history, ..self }
+    }
+
+    pub fn owners(&self) -> &OwnerTable {
+        &self.owners
+    }
+
+    pub fn with_owners(self, owners: OwnerTable) -> Ledger {
+        Ledger { owners, ..self }
     }
 }

@@ -29,6 +29,9 @@ mod kv;
 mod later_tables;
 mod leader_clock;
 mod majority_clock;
+mod owners;
+#[cfg(test)]
+mod owners_tests;
 mod queries;
 #[cfg(test)]
 mod rights_tests;
@@ -54,6 +57,7 @@ pub use self::inbox::{InboxRecord, InboxTable};
 pub use self::kv::KvPage;
 pub use self::leader_clock::{IDLE_TICK_INTERVAL_MS, LeaderClock};
 pub use self::majority_clock::MajorityClock;
+pub use self::owners::OwnerTable;
 pub use self::share_links::{ShareLinkRecord, ShareLinkTable};
 pub use self::tombstones::ImageTombstoneTable;
 pub use self::uploads::UploadTable;
@@ -115,6 +119,9 @@ pub struct Ledger {
     /// and serialized separately from then on.
     #[serde(skip)]
     write_history: WriteHistory,
+    /// Each owner's fence and record. Serialized separately, from cluster version 14.
+    #[serde(skip)]
+    owners: OwnerTable,
     /// The cluster version, which selects the rules. Serialized separately.
     #[serde(skip)]
     version: ClusterVersion,

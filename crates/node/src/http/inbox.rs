@@ -14,7 +14,8 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::error::ApiError;
-use super::openapi_errors::{SignedReadErrors, SignedWriteErrors};
+use super::openapi_errors::{FencedWriteErrors, SignedReadErrors};
+use super::owners::Fence;
 use super::{body_limits, chunked_body, signature_auth};
 use crate::services::Node;
 
@@ -53,9 +54,9 @@ pub async fn list(
 /// item. Resending a pending item does not change its number. A request for a different number of views replaces the
 /// pending one.
 #[utoipa::path(post, path = route::INBOX, operation_id = "letters_write", tag = "letters",
-    params(("idempotency-key" = RequestId, Header, description = "Request ID; reuse it in retries")),
+    params(("idempotency-key" = RequestId, Header, description = "Request ID; reuse it in retries"), Fence),
     request_body = InboxRequest, security(("signature" = [])),
-    responses((status = 200, description = "Committed on a majority of the nodes", body = InboxResponse), SignedWriteErrors))]
+    responses((status = 200, description = "Committed on a majority of the nodes", body = InboxResponse), FencedWriteErrors))]
 pub async fn write(
     node: web::Data<Node>,
     request: HttpRequest,
@@ -63,7 +64,8 @@ pub async fn write(
 ) -> Result<HttpResponse, ApiError> {
     let (signer, inbox_request) = signature_auth::parse_signed_command::<InboxRequest>(&node, &request, &body).await?;
     validate(&inbox_request)?;
-    let response = node.rights.submit_inbox_request(signer, inbox_request).await?;
+    let fence = Fence::of(&request)?;
+    let response = node.rights.submit_inbox_request(signer, inbox_request, fence.seen).await?;
     chunked_body::json(&response, &request)
 }
 

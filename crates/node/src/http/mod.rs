@@ -27,6 +27,7 @@ mod node_control;
 mod openapi;
 mod openapi_errors;
 mod openapi_schemas;
+mod owners;
 mod relay;
 mod request_metrics;
 mod rights;

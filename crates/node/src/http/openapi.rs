@@ -14,7 +14,7 @@ use utoipa::{Modify, OpenApi};
 use super::openapi_errors::CommonErrors;
 use super::{
     announcements, backup, blobs, image_jobs, inbox, join, kv, kv_bulk, kv_watch, log_tail, mailbox, members, metrics,
-    node_control, openapi_schemas, relay, rights, share_links, upgrade, users,
+    node_control, openapi_schemas, owners, relay, rights, share_links, upgrade, users,
 };
 
 #[derive(OpenApi)]
@@ -35,6 +35,7 @@ use super::{
         announcements::announcements,
         users::identity, users::list, users::register, users::rotate, users::invite, users::expel, users::reset,
         rights::rights, rights::rights_by_id, rights::look, rights::images, rights::header,
+        owners::state, owners::raise_fence, owners::read_record, owners::write_record,
         inbox::list, inbox::write,
         share_links::list, share_links::make, share_links::put, share_links::close,
         blobs::put, blobs::get,

@@ -43,6 +43,11 @@ error_responses! {
         Overloaded, OutcomeUnknown, NoClusterId];
     SignedWriteErrors [BadRequest, SignatureRefused, Denied, WrongCluster, BadImage, NotFound, NotLeader, TooLarge, TooSlow, Conflict,
         NoLeader, NoQuorum, Overloaded, StorageFull, OutcomeUnknown, NoClusterId];
+    /// Writes that depend on the owner's fence or record.
+    FencedWriteErrors [BadRequest, SignatureRefused, Denied, WrongCluster, BadImage, NotFound, NotLeader, TooLarge, TooSlow, Conflict,
+        Outdated, NoLeader, NoQuorum, Overloaded, StorageFull, OutcomeUnknown, NoClusterId];
+    OwnerReadErrors [BadRequest, SignatureRefused, NotFound, NotLeader, Conflict, NoLeader, NoQuorum, Overloaded, OutcomeUnknown,
+        NoClusterId];
     RelayErrors [BadRequest, SignatureRefused, NotFound, NotLeader, NoLeader, NoQuorum, Overloaded, OutcomeUnknown, NoClusterId];
     BlobReadErrors [BadRequest, SignatureRefused, NotFound, Overloaded, NoClusterId];
     BlobWriteErrors [BadRequest, SignatureRefused, NotLeader, TooLarge, TooSlow, Conflict, NoLeader, NoQuorum, Overloaded, StorageFull,

@@ -14,7 +14,8 @@ use utoipa::IntoParams;
 
 use super::chunked_body::json;
 use super::error::ApiError;
-use super::openapi_errors::{SignedReadErrors, SignedWriteErrors};
+use super::openapi_errors::{FencedWriteErrors, SignedReadErrors};
+use super::owners::Fence;
 use super::{body_limits, signature_auth};
 use crate::services::Node;
 
@@ -31,9 +32,9 @@ pub struct ListImagesUrlQuery {
 /// For a view or lease, the response contains the image key, encrypted for the caller. As long as the cluster has a
 /// record of the image, repeating a request ID returns the same response without consuming another view.
 #[utoipa::path(post, path = route::RIGHTS, operation_id = "images_rights", tag = "images",
-    params(("idempotency-key" = RequestId, Header, description = "Request ID; reuse it in retries")),
+    params(("idempotency-key" = RequestId, Header, description = "Request ID; reuse it in retries"), Fence),
     request_body = ImageRightsActionRequest, security(("signature" = [])),
-    responses((status = 200, description = "Committed on a majority of the nodes", body = ImageRightsActionResponse), SignedWriteErrors))]
+    responses((status = 200, description = "Committed on a majority of the nodes", body = ImageRightsActionResponse), FencedWriteErrors))]
 pub async fn rights(
     node: web::Data<Node>,
     request: HttpRequest,
@@ -42,7 +43,8 @@ pub async fn rights(
     let (signer, ImageRightsActionRequest { header, action }) =
         signature_auth::parse_signed_command(&node, &request, &body).await?;
     let signed_header = signature_auth::decode_signed_header(signer, &header)?;
-    json(&node.rights.apply_action(signed_header, action).await?, &request)
+    let fence = Fence::of(&request)?;
+    json(&node.rights.apply_action(signed_header, action, fence.seen).await?, &request)
 }
 
 /// Change permissions by image ID
@@ -51,9 +53,9 @@ pub async fn rights(
 /// permissions were changed, or the owner offered it in the last 30 days.
 #[utoipa::path(post, path = route::IMAGE_RIGHTS, operation_id = "images_rights_by_id", tag = "images",
     params(("image" = ImageId, Path, description = "Image ID"),
-        ("idempotency-key" = RequestId, Header, description = "Request ID; reuse it in retries")),
+        ("idempotency-key" = RequestId, Header, description = "Request ID; reuse it in retries"), Fence),
     request_body = ImageRightsAction, security(("signature" = [])),
-    responses((status = 200, description = "Committed on a majority of the nodes", body = ImageRightsActionResponse), SignedWriteErrors))]
+    responses((status = 200, description = "Committed on a majority of the nodes", body = ImageRightsActionResponse), FencedWriteErrors))]
 pub async fn rights_by_id(
     node: web::Data<Node>,
     request: HttpRequest,
@@ -64,7 +66,8 @@ pub async fn rights_by_id(
     let image = path_parameter
         .parse::<ImageId>()
         .map_err(|error| ApiError::new(ProblemCode::BadRequest, format!("invalid image ID: {error}")))?;
-    json(&node.rights.apply_owner_action(signer, image, action).await?, &request)
+    let fence = Fence::of(&request)?;
+    json(&node.rights.apply_owner_action(signer, image, action, fence.seen).await?, &request)
 }
 
 /// Get the permissions for an image

@@ -17,7 +17,7 @@ use utoipa::openapi::HttpMethod;
 use super::authorization::{HttpAccessPolicy, RequiredAuth, SignatureCheckStage};
 use super::{
     announcements, backup, blobs, error, image_jobs, inbox, join, kv, kv_bulk, kv_watch, log_tail, mailbox, members,
-    metrics, middleware, node_control, openapi, relay, rights, share_links, upgrade, users,
+    metrics, middleware, node_control, openapi, owners, relay, rights, share_links, upgrade, users,
 };
 
 /// A handler for one path and method.
@@ -59,6 +59,10 @@ pub fn all() -> Vec<ApiRoute> {
         signed(endpoint::<rights::__path_rights, _, _>(rights::rights)).verified_by(SignatureCheckStage::Ledger),
         signed(endpoint::<rights::__path_rights_by_id, _, _>(rights::rights_by_id)),
         signed(endpoint::<rights::__path_look, _, _>(rights::look)),
+        signed(endpoint::<owners::__path_state, _, _>(owners::state)),
+        signed(endpoint::<owners::__path_raise_fence, _, _>(owners::raise_fence)),
+        signed(endpoint::<owners::__path_read_record, _, _>(owners::read_record)),
+        signed(endpoint::<owners::__path_write_record, _, _>(owners::write_record)),
         signed(endpoint::<rights::__path_header, _, _>(rights::header)),
         signed(endpoint::<inbox::__path_list, _, _>(inbox::list)),
         signed(endpoint::<inbox::__path_write, _, _>(inbox::write)),

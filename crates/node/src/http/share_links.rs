@@ -13,7 +13,8 @@ use utoipa::IntoParams;
 
 use super::chunked_body::json;
 use super::error::ApiError;
-use super::openapi_errors::{SignedReadErrors, SignedWriteErrors};
+use super::openapi_errors::{FencedWriteErrors, SignedReadErrors, SignedWriteErrors};
+use super::owners::Fence;
 use super::{body_limits, signature_auth};
 use crate::services::Node;
 
@@ -56,20 +57,17 @@ pub async fn make(
 ///
 /// Adds and removes images, and sets the expiry and the views, in one atomic write. A link holds up to 1,000 images.
 #[utoipa::path(put, path = route::SHARE_LINKS, operation_id = "links_put", tag = "letters",
-    params(("idempotency-key" = RequestId, Header, description = "Request ID; reuse it in retries")),
+    params(("idempotency-key" = RequestId, Header, description = "Request ID; reuse it in retries"), Fence),
     request_body = PutShareLinkRequest, security(("signature" = [])),
-    responses((status = 200, description = "Committed on a majority of the nodes", body = CreateShareLinkResponse), SignedWriteErrors))]
+    responses((status = 200, description = "Committed on a majority of the nodes", body = CreateShareLinkResponse), FencedWriteErrors))]
 pub async fn put(
     node: web::Data<Node>,
     request: HttpRequest,
     body: body_limits::LargeRawBody,
 ) -> Result<HttpResponse, ApiError> {
-    // `parse_signed_command` accepts only small bodies, so its steps are repeated here for a large one.
-    let signature = signature_auth::require_signature(&request)?;
-    signature_auth::check_body(&signature, &body.0)?;
-    let signer = signature_auth::authenticate(&node, &request, signature).await?;
-    let link_request = signature_auth::parse_json(&body.0)?;
-    let committed = node.rights.put_link(signer, link_request).await?;
+    let (signer, link_request) = signature_auth::parse_large_signed_command(&node, &request, &body).await?;
+    let fence = Fence::of(&request)?;
+    let committed = node.rights.put_link(signer, link_request, fence.seen).await?;
     let link_number = committed.number.unwrap_or_default();
     json(&node.link_place.to_create_response(link_number), &request)
 }

@@ -83,7 +83,16 @@ pub async fn parse_signed_command<T: DeserializeOwned>(
     request: &HttpRequest,
     body: &body_limits::SmallRawBody,
 ) -> Result<(AuthenticatedUser, T), ApiError> {
-    verify_and_parse(node, request, body, require_signature(request)?).await
+    verify_and_parse(node, request, &body.0, require_signature(request)?).await
+}
+
+/// Like [`parse_signed_command`], for a large body.
+pub async fn parse_large_signed_command<T: DeserializeOwned>(
+    node: &web::Data<Node>,
+    request: &HttpRequest,
+    body: &body_limits::LargeRawBody,
+) -> Result<(AuthenticatedUser, T), ApiError> {
+    verify_and_parse(node, request, &body.0, require_signature(request)?).await
 }
 
 /// Like [`parse_signed_command`], for a query. A query creates no log entry, so this node checks the timestamp itself.
@@ -94,7 +103,7 @@ pub async fn parse_signed_query<T: DeserializeOwned>(
 ) -> Result<(AuthenticatedUser, T), ApiError> {
     let signature = require_signature(request)?;
     check_timestamp(node, &signature)?;
-    verify_and_parse(node, request, body, signature).await
+    verify_and_parse(node, request, &body.0, signature).await
 }
 
 /// Authenticates a query without a body, including its timestamp.
@@ -111,13 +120,13 @@ pub async fn authenticate_without_body(
 async fn verify_and_parse<T: DeserializeOwned>(
     node: &web::Data<Node>,
     request: &HttpRequest,
-    body: &body_limits::SmallRawBody,
+    body: &[u8],
     signature: UnverifiedSignature,
 ) -> Result<(AuthenticatedUser, T), ApiError> {
-    check_body(&signature, &body.0)?;
+    check_body(&signature, body)?;
     // Check the signature before parsing the body.
     let signer = authenticate(node, request, signature).await?;
-    Ok((signer, parse_json(&body.0)?))
+    Ok((signer, parse_json(body)?))
 }
 
 /// Verifies the signature and returns the signer.

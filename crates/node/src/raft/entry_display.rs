@@ -7,6 +7,7 @@
 use image_cloud_base::protocol::inbox::InboxAction;
 use image_cloud_base::protocol::ledger::{KvOperation, KvPrecondition, LedgerRequest, LedgerWriteCommand};
 use image_cloud_base::protocol::log_tail::RaftLogEntrySummary;
+use image_cloud_base::protocol::owner::OwnerAction;
 use image_cloud_base::protocol::rights::ImageRightsAction;
 use image_cloud_base::protocol::share_links::ShareLinkAction;
 use image_cloud_base::protocol::user::UserAccountCommand;
@@ -68,6 +69,11 @@ fn describe_write(write: &LedgerWriteCommand) -> String {
             UserAccountCommand::Reset { .. } => "request to reset a user's keys",
         },
         LedgerRequest::ReserveUpload { .. } => "request to upload an image",
+        LedgerRequest::Owner(command) => match command.action {
+            OwnerAction::RaiseFence => "request to stop an owner's delayed grants",
+            OwnerAction::WriteRecord(_) => "request to update an owner's record of shares",
+        },
+        LedgerRequest::Fenced { .. } => return describe_write(&write.unfenced()),
         LedgerRequest::Image(command) => describe_image_action(&command.action),
         LedgerRequest::Letter(command) => match command.action {
             InboxAction::Appear(_) => "user presence update",

@@ -192,6 +192,8 @@ fn max_encoded_size(write: &LedgerWriteCommand) -> u64 {
         LedgerRequest::Image(command) => COMMAND_BYTES + RIGHT_BYTES * command.rights_count() as u64,
         LedgerRequest::Letter(command) => COMMAND_BYTES + SAFETY_FACTOR * command.size_bytes() as u64,
         LedgerRequest::Link(command) => COMMAND_BYTES + SAFETY_FACTOR * command.size_bytes() as u64,
+        LedgerRequest::Owner(command) => COMMAND_BYTES + command.size_bytes() as u64,
+        LedgerRequest::Fenced { .. } => max_encoded_size(&write.unfenced()),
     };
     WRITE_OVERHEAD_BYTES + operation_bytes + command_bytes
 }
@@ -471,21 +473,11 @@ fn reject_over_dedup_limit(batch: &mut Vec<WriteProposal>, ledger: &Ledger, max_
         reject_inadmissible(batch, |write| {
             let fits = match &write.request {
                 LedgerRequest::Kv(_) => !is_kv_table_full,
-                _ => !is_command_table_full || is_exempt_from_dedup_limit(write),
+                _ => !is_command_table_full || ledger.is_exempt_from_dedup_limit(write),
             };
             // A duplicate needs no space, because its result is already in the table.
             fits || ledger.is_duplicate(write)
         });
-    }
-}
-
-/// Returns whether a command is admitted although the table of command results is full. Image views are exempt because
-/// their results are not stored there. Commands that end access are exempt so that a flood of other commands cannot
-/// prevent a revocation or a ban.
-fn is_exempt_from_dedup_limit(write: &LedgerWriteCommand) -> bool {
-    match &write.request {
-        LedgerRequest::Image(command) => command.action.is_allowed_when_dedup_full(),
-        _ => write.is_view() || write.is_allowed_when_full(),
     }
 }
 
@@ -588,7 +580,7 @@ mod tests {
     #[test]
     fn deletions_are_exempt_from_the_dedup_limit() {
         let is_exempt = |operations: Vec<KvOperation>| {
-            is_exempt_from_dedup_limit(&LedgerWriteCommand::kv(RequestId([1; 16]), operations))
+            Ledger::default().is_exempt_from_dedup_limit(&LedgerWriteCommand::kv(RequestId([1; 16]), operations))
         };
         let delete = || KvOperation::Delete { key: Bytes::from_static(b"k") };
         assert!(is_exempt(vec![delete()]));

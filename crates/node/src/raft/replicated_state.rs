@@ -12,8 +12,8 @@ use image_cloud_base::protocol::codec::{self, CodecError};
 use image_cloud_base::protocol::election::ElectionResult;
 use image_cloud_base::protocol::ledger::KvChange;
 use image_cloud_core::ledger::{
-    ImageTombstoneTable, InboxTable, Ledger, OfferBlobTable, ShareLinkTable, UploadTable, UserKeyResetTable,
-    WithdrawnBlobTable, WriteHistory,
+    ImageTombstoneTable, InboxTable, Ledger, OfferBlobTable, OwnerTable, ShareLinkTable, UploadTable,
+    UserKeyResetTable, WithdrawnBlobTable, WriteHistory,
 };
 use serde::{Serialize, Serializer};
 
@@ -50,6 +50,8 @@ type TablesV9 = (WithdrawnBlobTable, UploadTable, ImageTombstoneTable);
 type SnapshotV9 = (SnapshotV8, TablesV9);
 /// The format since [`ClusterVersion::WRITE_HISTORY`].
 type SnapshotV13 = (SnapshotV9, WriteHistory);
+/// The format since [`ClusterVersion::OWNER_TABLE`].
+type SnapshotV14 = (SnapshotV13, OwnerTable);
 
 /// First byte of a snapshot that records its cluster version in the next field. Version 7 snapshots have no such tag:
 /// they start with 0 or 1, the `Option` tag of the cluster ID.
@@ -75,7 +77,11 @@ impl Serialize for ReplicatedState {
             return v9.serialize(serializer);
         }
         let v13 = (v9, ledger.write_history());
-        v13.serialize(serializer)
+        if version < ClusterVersion::OWNER_TABLE {
+            return v13.serialize(serializer);
+        }
+        let v14 = (v13, ledger.owners());
+        v14.serialize(serializer)
     }
 }
 
@@ -86,7 +92,8 @@ impl ReplicatedState {
     /// Fails if the bytes are malformed or were written at a cluster version that this binary does not support.
     pub fn from_snapshot(bytes: &[u8]) -> Result<ReplicatedState, CodecError> {
         // Each format contains the previous one.
-        let (v9, write_history) = decode_any_version(bytes)?;
+        let (v13, owners) = decode_any_version(bytes)?;
+        let (v9, write_history) = v13;
         let (v8, (withdrawals, uploads, tombstones)) = v9;
         let (_tag, version, v7, offer_blobs, share_links, resets) = v8;
         let (pre_inbox, inbox) = v7;
@@ -100,6 +107,7 @@ impl ReplicatedState {
             .with_uploads(uploads)
             .with_tombstones(tombstones)
             .with_write_history(write_history)
+            .with_owners(owners)
             .with_cluster_version(version);
         Ok(ReplicatedState { cluster_id, elections, ledger, removed })
     }
@@ -185,25 +193,31 @@ impl ReplicatedState {
 }
 
 /// Decodes a snapshot into the newest format. The tables that its version lacks are empty.
-fn decode_any_version(bytes: &[u8]) -> Result<SnapshotV13, CodecError> {
-    let [VERSIONED_SNAPSHOT_TAG, version_byte, ..] = *bytes else {
-        let v8 = decode_unversioned(bytes)?;
-        let v9 = (v8, TablesV9::default());
-        return Ok((v9, WriteHistory::default()));
+fn decode_any_version(bytes: &[u8]) -> Result<SnapshotV14, CodecError> {
+    let version = match *bytes {
+        [VERSIONED_SNAPSHOT_TAG, version_byte, ..] => ClusterVersion(version_byte.into()),
+        _ => ClusterVersion::UNVERSIONED,
     };
-    let version = ClusterVersion(version_byte.into());
     // Check the version first, because the rest of a newer snapshot has an unknown format.
     if version > max_supported_version() {
         return Err(CodecError::Malformed(format!("the snapshot requires {version}")));
     }
+    if version >= ClusterVersion::OWNER_TABLE {
+        return codec::decode_snapshot(bytes);
+    }
+    Ok((decode_up_to_v13(bytes, version)?, OwnerTable::default()))
+}
+
+fn decode_up_to_v13(bytes: &[u8], version: ClusterVersion) -> Result<SnapshotV13, CodecError> {
     if version >= ClusterVersion::WRITE_HISTORY {
         return codec::decode_snapshot(bytes);
     }
     let v9 = if version >= ClusterVersion::WITHDRAWALS {
         decode_v9(bytes)?
+    } else if version == ClusterVersion::UNVERSIONED {
+        (decode_unversioned(bytes)?, TablesV9::default())
     } else {
-        let v8 = codec::decode_snapshot(bytes)?;
-        (v8, TablesV9::default())
+        (codec::decode_snapshot(bytes)?, TablesV9::default())
     };
     Ok((v9, WriteHistory::default()))
 }

@@ -118,12 +118,12 @@ impl RaftNode {
 
     /// Rejects a write that would exceed the ledger's size limit or fill the disks. Delete-only and duplicate writes are
     /// always admitted. Viewing an image is also a write. It gets extra headroom and skips the disk check, so that a
-    /// full store does not prevent users from viewing their images.
+    /// full store does not prevent users from viewing their images, and so does taking access away.
     fn reserve_capacity(&self, write: &LedgerWriteCommand) -> Result<(), ProposeError> {
         let applied = self.group.machine().applied();
         let ledger = applied.state.ledger();
         let mut limit = self.max_ledger_bytes;
-        if write.is_view() {
+        if ledger.may_use_reserve(write) {
             limit += self.max_ledger_bytes / VIEW_HEADROOM_DIVISOR;
         } else {
             self.reserve_disk_space(write, ledger)?;

@@ -20,7 +20,7 @@ use image_cloud_base::protocol::inbox::{
     MAX_INBOX_PAGE_SIZE, NewInboxItem,
 };
 use image_cloud_base::protocol::ledger::{
-    CommandCaller, LedgerCommandOutput, LedgerCommandResult, LedgerError, LedgerRequest, LedgerWriteCommand,
+    CommandCaller, FencedRequest, LedgerCommandOutput, LedgerCommandResult, LedgerError, LedgerWriteCommand,
 };
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::user::UnixMillis;
@@ -41,6 +41,7 @@ impl RightsService {
         &self,
         signer: AuthenticatedUser,
         inbox_request: InboxRequest,
+        fence: Option<u64>,
     ) -> Result<InboxResponse, ProblemDetails> {
         let AuthenticatedUser { user, signed, id } = signer;
         let action = match inbox_request {
@@ -75,7 +76,7 @@ impl RightsService {
         };
 
         let command = InboxLedgerCommand { node: self.ledger.shared.node(), signed, action };
-        let request = LedgerRequest::Letter(Box::new(command));
+        let request = self.with_fence(FencedRequest::Letter(Box::new(command)), fence).await?;
         let response = self.write(LedgerWriteCommand { caller: CommandCaller::User(user), id, request }).await?;
         let LedgerCommandResult { commit, outcome: Ok(LedgerCommandOutput::Letter(outcome)), .. } = response.answer
         else {

@@ -12,6 +12,7 @@ mod member_images;
 mod member_moves;
 mod members;
 mod node_handle;
+mod owners;
 mod rights;
 mod secrets;
 mod share_links;

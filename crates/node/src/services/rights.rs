@@ -16,7 +16,7 @@
 //! | Attack | Defense |
 //! |---|---|
 //! | Reusing a signature for another route, body, time or cluster | The signature covers all of them. On non-loopback listeners, it authorizes only user routes, never the key-value store. |
-//! | Filling the ledger with headers and grants | A header must open with the cluster key. Each owner's records are limited to 64 MiB, after which only commands that remove rights are accepted. |
+//! | Filling the ledger with headers and grants | A header must open with the cluster key. Each owner's records are limited to 64 MiB, after which only commands that take access away are accepted, within a reserve. |
 //! | Flooding with `burn`, `revoke` and lease returns, which a full ledger still accepts | They require an existing image record. A no-op command adds no audit entry, and a user can return views at most 64 times per image. |
 //! | Replaying an old signature to create log entries | A signature more than ten minutes from cluster time is rejected before it is proposed. |
 //! | Guessing invitations to write to the log or enumerate names | The node checks the invitation before proposing the registration, and `apply` checks the invitation before the name. |
@@ -34,7 +34,7 @@ use image_cloud_base::id::{ClusterId, ImageId, RequestId, UserId};
 use image_cloud_base::identity::{self, ClusterKeyPair, HpkeBinding, ViewKey};
 use image_cloud_base::protocol::codec;
 use image_cloud_base::protocol::ledger::{
-    CommandCaller, LedgerCommandOutput, LedgerCommandResult, LedgerError, LedgerRequest, LedgerWriteCommand,
+    CommandCaller, FencedRequest, LedgerCommandOutput, LedgerCommandResult, LedgerError, LedgerWriteCommand,
 };
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::rights::{
@@ -177,6 +177,7 @@ impl RightsService {
         &self,
         signed_header: SignedImageHeader,
         action: ImageRightsAction,
+        fence: Option<u64>,
     ) -> Result<ImageRightsActionResponse, ProblemDetails> {
         let AuthenticatedUser { user, signed: signature, id: request_id } = signed_header.signer;
         if let ImageRightsAction::Lease { for_ms, .. } = action {
@@ -201,7 +202,7 @@ impl RightsService {
             signed: signature,
             action,
         };
-        let request = LedgerRequest::Image(Box::new(command));
+        let request = self.with_fence(FencedRequest::Image(Box::new(command)), fence).await?;
         let applied =
             self.write(LedgerWriteCommand { caller: CommandCaller::User(user), id: request_id, request }).await?;
         let LedgerCommandResult { commit, outcome: Ok(LedgerCommandOutput::Image(outcome)), .. } = applied.answer
@@ -227,6 +228,7 @@ impl RightsService {
         signer: AuthenticatedUser,
         image: ImageId,
         action: ImageRightsAction,
+        fence: Option<u64>,
     ) -> Result<ImageRightsActionResponse, ProblemDetails> {
         let AuthenticatedUser { user, signed: signature, id: request_id } = signer;
         if !action.is_owner_only() {
@@ -249,7 +251,7 @@ impl RightsService {
             signed: signature,
             action,
         };
-        let request = LedgerRequest::Image(Box::new(command));
+        let request = self.with_fence(FencedRequest::Image(Box::new(command)), fence).await?;
         let applied =
             self.write(LedgerWriteCommand { caller: CommandCaller::User(user), id: request_id, request }).await?;
         let LedgerCommandResult { commit, outcome: Ok(LedgerCommandOutput::Image(outcome)), .. } = applied.answer

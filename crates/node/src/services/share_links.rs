@@ -17,7 +17,8 @@ use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::blobs::FileHash;
 use image_cloud_base::protocol::inbox::InboxResponse;
 use image_cloud_base::protocol::ledger::{
-    CommandCaller, LedgerCommandOutput, LedgerCommandResult, LedgerError, LedgerRequest, LedgerWriteCommand,
+    CommandCaller, FencedRequest, LedgerCommandOutput, LedgerCommandResult, LedgerError, LedgerRequest,
+    LedgerWriteCommand,
 };
 use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::protocol::rights::{MAX_VIEWS, ViewBalance};
@@ -53,7 +54,7 @@ impl RightsService {
     ) -> Result<InboxResponse, ProblemDetails> {
         let link = self.validate_link(signer.user, request, MAX_IMAGES_PER_LINK).await?;
         let action = ShareLinkAction::Make { link, most_bytes: self.user_quota_bytes() };
-        self.submit_link_action(signer, action).await
+        self.submit_link_action(signer, action, None).await
     }
 
     /// Creates or edits a share link. Fails like [`create_link`](Self::create_link).
@@ -61,6 +62,7 @@ impl RightsService {
         &self,
         signer: AuthenticatedUser,
         PutShareLinkRequest { link, change }: PutShareLinkRequest,
+        fence: Option<u64>,
     ) -> Result<InboxResponse, ProblemDetails> {
         if change.removed.len() > MAX_IMAGES_PER_EDITABLE_LINK {
             let detail = format!("cannot remove more than {MAX_IMAGES_PER_EDITABLE_LINK} images from a share link");
@@ -68,7 +70,7 @@ impl RightsService {
         }
         let link = self.validate_link(signer.user, link, MAX_IMAGES_PER_EDITABLE_LINK).await?;
         let action = ShareLinkAction::Put { link, change, max_bytes: self.user_quota_bytes() };
-        self.submit_link_action(signer, action).await
+        self.submit_link_action(signer, action, fence).await
     }
 
     /// Returns the storage quota per user. It is a setting of this node, so each command passes it to the ledger.
@@ -122,7 +124,7 @@ impl RightsService {
     /// # Errors
     /// Fails if the link does not exist.
     pub async fn close_link(&self, signer: AuthenticatedUser, number: u64) -> Result<InboxResponse, ProblemDetails> {
-        self.submit_link_action(signer, ShareLinkAction::Close { number }).await
+        self.submit_link_action(signer, ShareLinkAction::Close { number }, None).await
     }
 
     /// Commits an owner's command. Returns the link's number and state, which the ledger reports as a `Letter`.
@@ -130,10 +132,11 @@ impl RightsService {
         &self,
         signer: AuthenticatedUser,
         action: ShareLinkAction,
+        fence: Option<u64>,
     ) -> Result<InboxResponse, ProblemDetails> {
         let AuthenticatedUser { user, signed, id } = signer;
         let command = ShareLinkCommand { node: self.ledger.shared.node(), signed: Some(signed), action };
-        let request = LedgerRequest::Link(Box::new(command));
+        let request = self.with_fence(FencedRequest::Link(Box::new(command)), fence).await?;
         let response = self.write(LedgerWriteCommand { caller: CommandCaller::User(user), id, request }).await?;
         let LedgerCommandResult { commit, outcome: Ok(LedgerCommandOutput::Letter(outcome)), .. } = response.answer
         else {

@@ -73,6 +73,7 @@ impl RightsService {
             needs_invitation,
             keeps_pictures: blob_service.is_enabled(),
             nodes,
+            version: self.ledger.raft.cluster_version(),
         })
     }
 

@@ -114,6 +114,7 @@ impl UserSession {
         }
 
         if edit.has_removals() {
+            photos.start_taking_away().await;
             context.observe().await?;
             let needs_repair = context.warn_about_differences();
             // Removing what is already gone is an error, unless the edit has something else to do.
@@ -127,7 +128,8 @@ impl UserSession {
             }
         }
         let result = context.run(edit, &recipients, removals).await;
-        Ok(sharer.finish(result))
+        let stored = photos.finish().await.map_err(ShareError::RecordNotStored);
+        Ok(sharer.finish(&photos, result.and(stored)))
     }
 }
 

@@ -142,13 +142,15 @@ fn select_images(
         let versions = photo_of(image).into_iter().flat_map(|photo| record.versions(photo));
         versions.filter_map(|contents| record.version(contents)).flat_map(|version| &version.places)
     };
-    let rules: [&dyn Fn(ImageId) -> bool; 4] = [
+    let encrypted_name = |image| world.catalog.get(image)?.file.as_deref()?.file_name();
+    let rules: [&dyn Fn(ImageId) -> bool; 5] = [
         &|image| {
             let is_path = |place: &str| normalize_name(place) == path;
             is_path(&world.catalog.label(image)) || places(image).filter_map(Place::path).any(is_path)
         },
         &|image| fold_name(&world.catalog.name(image)) == name,
         &|image| places(image).any(|place| fold_name(&place.file_name()) == name),
+        &|image| encrypted_name(image).is_some_and(|file_name| fold_name(&file_name.to_string_lossy()) == name),
         &|image| name.len() >= MIN_ID_DIGITS && image.to_string().starts_with(&name),
     ];
     rules.into_iter().map(matching).find(|selected| !selected.is_empty()).unwrap_or_default()

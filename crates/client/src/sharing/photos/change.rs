@@ -243,7 +243,10 @@ impl<'a> PermissionChanges<'a> {
         // A concurrent command either sees the block after giving, or has recorded its copy by now.
         if self.change.takes_away() {
             let links_before = photos.link_copies();
-            let has_new_copies = photos.load_new_copies();
+            let copies_before = photos.read(|_, world| world.catalog.entries().count());
+            photos.start_taking_away().await;
+            photos.load_new_copies();
+            let has_new_copies = photos.read(|_, world| world.catalog.entries().count()) > copies_before;
             photos.load_links().await?;
             if has_new_copies || photos.link_copies() != links_before {
                 if let Scope::Name(name) = &self.scope {
@@ -518,7 +521,8 @@ impl Photos<'_> {
         let mut around_grant = steps.split(|step| matches!(step, Step::Act { .. }));
         self.run(&plan.repairs.concat(), None).await?;
         self.run(around_grant.next().unwrap_or_default(), None).await?;
-        let response = self.session.send_inbox_request(&approval).await?;
+        let send = |fence| self.session.cluster.send_approval(self.session.signer(), &approval, fence);
+        let response = self.send_fenced(request.image, Some(request.from.id), send).await?;
         self.update(|world| world.states.remove(&request.image));
         self.run(around_grant.next().unwrap_or_default(), None).await?;
         self.yield_to_new_blocks(plan.known_blocks, request.from.id, &[request.image]).await?;

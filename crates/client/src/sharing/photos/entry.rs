@@ -1,8 +1,6 @@
 //! The entries of the owner's log, which are a stored format. They refer to each other only by hashes and IDs, so the
 //! logs of two computers can be merged.
 
-use std::path::Path;
-
 use image_cloud_base::id::{ImageId, RequestId, UserId};
 use image_cloud_base::protocol::user::UnixMillis;
 use serde::{Deserialize, Serialize};
@@ -77,7 +75,10 @@ impl Place {
     }
 
     pub fn file_name(&self) -> String {
-        normalize_name(&Path::new(self.text()).file_name().unwrap_or_default().to_string_lossy())
+        // The path may come from a computer with another system. Only on Unix can a name contain a backslash.
+        let is_windows_path = self.path().is_some_and(|path| !path.starts_with('/'));
+        let separators: &[char] = if is_windows_path { &['/', '\\'] } else { &['/'] };
+        normalize_name(self.text().rsplit(separators).next().unwrap_or_default())
     }
 
     pub fn path(&self) -> Option<&str> {

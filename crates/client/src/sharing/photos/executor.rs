@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use image_cloud_base::config::secrets::SecretsError;
 use image_cloud_base::id::{ImageId, RequestId, UserId};
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::inbox::{InboxItem, InboxItemKind, InboxItemState};
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::rights::ImageRightsAction;
@@ -15,10 +16,13 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
 use super::entry::Entry;
+use super::fence::Fence;
+use super::history::Exchange;
 use super::log::PhotoLog;
 use super::plan::{Command, Plan, plan};
 use super::record::Record;
 use super::step::{Effect, Step, yield_to_new_blocks};
+use super::warning::RecordWarning;
 use super::world::{Holder, Input, Link, World};
 use crate::api::{ClientError, new_request_id};
 use crate::keystore::CatalogEntry;
@@ -44,38 +48,135 @@ struct State {
     damage: Option<SecretsError>,
     /// Whether such a record stops the command. Taking away goes on, and fails at the end.
     is_giving: bool,
+    is_taking_away: bool,
+    /// `None` before cluster version 14.
+    fence: Option<Fence>,
+    /// Why the command may lack what another computer has taken away.
+    unread: Option<SharingError>,
+    warnings: Vec<RecordWarning>,
 }
 
 impl<'a> Photos<'a> {
-    /// Reads the local records, the share links and the cluster's time.
+    /// Reads the owner's record, the share links and the cluster's time. End with [`finish`](Self::finish).
     pub async fn open(session: &'a UserSession, limits: &ImageSizeLimits) -> Result<Photos<'a>, SharingError> {
+        let cluster = session.cluster.identity().await?;
+        let photos = Photos::read_record(session, limits, cluster.version, cluster.now).await?;
+        // A block that cannot be applied must not prevent another revocation.
+        let enforced = photos.enforce().await;
+        photos.note_unread(enforced.err());
+        photos.load_links().await?;
+        Ok(photos)
+    }
+
+    /// Only exchanges the record, e.g. for a command that lists the owner's images.
+    pub async fn catch_up(
+        session: &'a UserSession,
+        limits: &ImageSizeLimits,
+    ) -> Result<Vec<RecordWarning>, SharingError> {
+        let photos = Photos::read_record(session, limits, session.about.version, session.about.now).await?;
+        photos.finish_giving().await;
+        Ok(photos.take_warnings())
+    }
+
+    async fn read_record(
+        session: &'a UserSession,
+        limits: &ImageSizeLimits,
+        version: ClusterVersion,
+        now: UnixMillis,
+    ) -> Result<Photos<'a>, SharingError> {
         let identity = &session.identity;
         let (log, damage) = PhotoLog::open(&identity.directory);
         let world = World {
+            now,
             albums: identity.album_records().readable,
             deleted_albums: identity.deleted_album_records(),
             direct_shares: identity.direct_shares().unwrap_or_default(),
             ..World::default()
         };
-        let state = Mutex::new(State { log, world, links: Vec::new(), damage, is_giving: false });
+        let state = Mutex::new(State {
+            log,
+            world,
+            links: Vec::new(),
+            damage,
+            is_giving: false,
+            is_taking_away: false,
+            fence: None,
+            unread: None,
+            warnings: Vec::new(),
+        });
         let photos =
             Photos { session, limits: limits.clone(), state, images_at: Mutex::default(), headerless: OnceCell::new() };
         photos.load_new_copies();
-        let (cluster, links) = tokio::join!(session.cluster.identity(), photos.load_links());
-        let now = cluster?.now;
-        links?;
-        photos.update(|world| world.now = now);
+        if version < ClusterVersion::OWNER_TABLE {
+            // If this computer has exchanged lines before, the cluster was restored from an older backup.
+            photos.merge(Exchange::default())?;
+            return Ok(photos);
+        }
+
+        let known_lines = photos.with_log(|log| log.history.lines().len());
+        let fence = photos.pull().await?;
+        {
+            let mut state = photos.state.lock();
+            // A local command logs its block before it raises the fence, so the log is read after the fence.
+            let _ = state.log.refresh();
+            if state.log.history.lines().len() > known_lines {
+                state.log.reorder();
+            }
+            state.fence = Some(Fence::new(fence, &state.log.record));
+        }
         Ok(photos)
     }
 
-    /// Reads the catalog entries that the world lacks, and returns whether there were any.
-    pub(super) fn load_new_copies(&self) -> bool {
+    pub(super) fn warn(&self, warning: RecordWarning) {
+        self.state.lock().warnings.push(warning);
+    }
+
+    pub fn take_warnings(&self) -> Vec<RecordWarning> {
+        std::mem::take(&mut self.state.lock().warnings)
+    }
+
+    pub(super) fn with_log<R>(&self, work: impl FnOnce(&mut PhotoLog) -> R) -> R {
+        work(&mut self.state.lock().log)
+    }
+
+    /// Returns `None` before cluster version 14.
+    pub(super) fn with_fence<R>(&self, work: impl FnOnce(&mut Fence, &Record, &World) -> R) -> Option<R> {
+        let State { fence, log, world, .. } = &mut *self.state.lock();
+        Some(work(fence.as_mut()?, &log.record, world))
+    }
+
+    pub(super) fn is_fenced(&self) -> bool {
+        self.state.lock().fence.is_some()
+    }
+
+    pub(super) fn is_taking_away(&self) -> bool {
+        self.state.lock().is_taking_away
+    }
+
+    pub(super) fn note_taking_away(&self) {
+        self.state.lock().is_taking_away = true;
+    }
+
+    pub(super) fn note_unread(&self, error: Option<SharingError>) {
+        let mut state = self.state.lock();
+        state.unread = state.unread.take().or(error);
+    }
+
+    pub(super) fn check_record_was_read(&self) -> Result<(), SharingError> {
+        self.state.lock().unread.take().map_or(Ok(()), Err)
+    }
+
+    pub(super) fn copies_that_the_log_lacks(&self) -> Vec<CatalogEntry> {
+        let state = self.state.lock();
+        state.world.catalog.entries().filter(|entry| state.log.history.lacks_copy(entry)).cloned().collect()
+    }
+
+    /// Reads the catalog entries that the world lacks.
+    pub(super) fn load_new_copies(&self) {
         let is_new = |image| self.read(|_, world| world.catalog.get(image).is_none());
         let entries = self.session.identity.readable_catalog_entries_where(is_new);
         self.note_damage(entries.error);
-        let has_new = !entries.readable.is_empty();
         self.update(|world| entries.readable.into_iter().for_each(|entry| world.catalog.insert(entry)));
-        has_new
     }
 
     pub(in crate::sharing) async fn load_links(&self) -> Result<(), SharingError> {
@@ -167,13 +268,19 @@ impl<'a> Photos<'a> {
         self.state.lock().damage.take()
     }
 
-    /// Fails if a local record is damaged, because it may hold a block. From now on, so does a failure to log.
+    /// Fails if a record is damaged or unread, because it may hold a block. From now on, so does a failure to log.
     pub(in crate::sharing) fn start_giving(&self) -> Result<(), SharingError> {
         self.state.lock().is_giving = true;
+        self.check_record_was_read()?;
         self.take_damage().map_or(Ok(()), |error| Err(error.into()))
     }
 
     pub(in crate::sharing) fn log(&self, entries: Vec<Entry>) -> Result<(), SharingError> {
+        for entry in &entries {
+            if let Entry::Block(block) = entry {
+                self.with_fence(|fence, _, _| fence.own_blocks.push(block.clone()));
+            }
+        }
         let result = self.state.lock().log.append(entries);
         if self.state.lock().is_giving {
             return Ok(result?);
@@ -209,8 +316,9 @@ impl<'a> Photos<'a> {
                         let id = of_move.or(request.filter(|_| is_main)).unwrap_or_else(new_request_id);
                         match self.send(image, action, id, of_move.is_some()).await {
                             Ok(response) => last_response = Some(response),
-                            Err(error) if !is_required && is_settled(&error, action, of_move.is_some()) => {}
-                            Err(error) => return Err(error.into()),
+                            Err(SharingError::Call(error))
+                                if !is_required && is_settled(&error, action, of_move.is_some()) => {}
+                            Err(error) => return Err(error),
                         }
                     }
                 }
@@ -233,11 +341,21 @@ impl<'a> Photos<'a> {
         action: ImageRightsAction,
         id: RequestId,
         is_move: bool,
-    ) -> Result<ImageRightsActionResponse, ClientError> {
-        let response = match self.header(image) {
-            Some(file) => self.session.act(&file, action, id).await?,
-            None => self.session.act_by_id(image, action, id, &self.limits).await?,
+    ) -> Result<ImageRightsActionResponse, SharingError> {
+        let header = &self.header(image);
+        let send = |fence| async move {
+            match header {
+                Some(file) => self.session.act_with_fence(file, action, id, fence).await,
+                None => self.session.act_by_id(image, action, id, &self.limits, fence).await,
+            }
         };
+        let holder = match action {
+            ImageRightsAction::Grant { user, .. }
+            | ImageRightsAction::SetQuota { user, .. }
+            | ImageRightsAction::Revoke { user } => Some(user),
+            _ => None,
+        };
+        let response = self.send_fenced(image, holder, send).await?;
         // After a restore, a number alone would not tell what moved or what was added, so those get a note too.
         if let (ImageRightsAction::Grant { user, .. } | ImageRightsAction::SetQuota { user, .. }, Some(balance)) =
             (action, response.right)

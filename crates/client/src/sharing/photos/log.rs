@@ -1,28 +1,45 @@
 //! Stores the owner's log in the key directory.
 //!
-//! The file has one JSON line per append, so an append is atomic. Each line has a random ID, by which a merge of two
-//! logs can recognize it. A last line that a crash has torn is ignored, and the next append replaces it.
+//! The file has one JSON line per append, so an append is atomic. A last line that a crash has torn is ignored, and the
+//! next append replaces it. Lines from other computers are appended too, so the file's order is not the cluster's.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use image_cloud_base::config::secrets::{SecretDirectory, SecretsError};
 use image_cloud_base::id::RequestId;
 use image_cloud_base::platform::fs::sync_file;
 use serde::{Deserialize, Serialize};
 
-use super::entry::Entry;
+use super::entry::{Contents, Entry};
+use super::history::{Exchange, History, Line};
 use super::record::Record;
 use crate::api::new_request_id;
-use crate::keystore::damaged;
+use crate::keystore::{CatalogEntry, damaged};
 
 const FILE_NAME: &str = "photos.log";
 
+/// A [`Line`], and what concerns only this computer.
 #[derive(Serialize, Deserialize)]
-struct Line {
+struct FileLine {
     id: RequestId,
     entries: Vec<Entry>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    copies: Vec<CatalogEntry>,
+    /// Precedes the entries.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    exchange: Option<Exchange>,
+    /// The contents whose blocks were applied again.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    enforced: BTreeSet<Contents>,
+}
+
+impl FileLine {
+    fn new(entries: Vec<Entry>) -> FileLine {
+        FileLine { id: new_request_id(), entries, copies: Vec::new(), exchange: None, enforced: BTreeSet::new() }
+    }
 }
 
 pub struct PhotoLog {
@@ -31,29 +48,53 @@ pub struct PhotoLog {
     file: Option<File>,
     /// The length of the complete lines that have been read.
     offset: u64,
+    pub history: History,
+    /// While a command runs, its record only grows, so that it can tell which blocks are new.
     pub record: Record,
+    /// The number of lines that the record has.
+    replayed: usize,
 }
 
 impl PhotoLog {
     /// Reads as much of the log as possible. After an error, the record may lack entries.
     pub fn open(directory: &SecretDirectory) -> (PhotoLog, Option<SecretsError>) {
-        let mut log = PhotoLog { path: directory.path(FILE_NAME), file: None, offset: 0, record: Record::default() };
+        let mut log = PhotoLog {
+            path: directory.path(FILE_NAME),
+            file: None,
+            offset: 0,
+            history: History::default(),
+            record: Record::default(),
+            replayed: 0,
+        };
         let result = match directory.open_locked(FILE_NAME) {
             Ok(file) => {
                 log.file = Some(file);
-                log.refresh()
+                log.with_lock(|log, file| log.read_new_lines(file))
             }
             Err(error) => {
                 let _ = log.replay(&fs::read(&log.path).unwrap_or_default());
                 Err(error)
             }
         };
+        log.reorder();
         (log, result.err())
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Builds the record in the cluster's order.
+    pub fn reorder(&mut self) {
+        self.record = self.history.record();
+        self.replayed = self.history.lines().len();
     }
 
     /// Reads what other commands have appended.
     pub fn refresh(&mut self) -> Result<(), SecretsError> {
-        self.with_lock(|log, file| log.read_new_lines(file))
+        let result = self.with_lock(|log, file| log.read_new_lines(file));
+        self.extend_record();
+        result
     }
 
     /// Adds entries to the log. The record gets them even if the file does not.
@@ -61,16 +102,48 @@ impl PhotoLog {
         if entries.is_empty() {
             return Ok(());
         }
-        let line = Line { id: new_request_id(), entries };
+        self.append_line(FileLine::new(entries))
+    }
+
+    pub fn append_copies(&mut self, copies: Vec<CatalogEntry>) -> Result<(), SecretsError> {
+        self.append_line(FileLine { copies, ..FileLine::new(Vec::new()) })
+    }
+
+    pub fn append_exchange(&mut self, exchange: Exchange, entries: Vec<Entry>) -> Result<(), SecretsError> {
+        self.append_line(FileLine { exchange: Some(exchange), ..FileLine::new(entries) })
+    }
+
+    pub fn append_enforced(&mut self, enforced: BTreeSet<Contents>) -> Result<(), SecretsError> {
+        self.append_line(FileLine { enforced, ..FileLine::new(Vec::new()) })
+    }
+
+    fn append_line(&mut self, line: FileLine) -> Result<(), SecretsError> {
         let result = self.with_lock(|log, file| {
             let read_result = log.read_new_lines(file);
             log.write(file, &line).map_err(|source| log.error(source))?;
             read_result
         });
-        for entry in line.entries {
-            self.record.apply(entry);
-        }
+        self.add_to_history(line);
+        self.extend_record();
         result
+    }
+
+    fn add_to_history(&mut self, FileLine { id, entries, copies, exchange, enforced }: FileLine) {
+        if let Some(exchange) = exchange {
+            self.history.apply(exchange);
+        }
+        for contents in &enforced {
+            self.history.to_enforce.remove(contents);
+        }
+        self.history.add(Line { id, entries, copies });
+    }
+
+    fn extend_record(&mut self) {
+        let lines = self.history.lines();
+        for entry in lines[self.replayed..].iter().flat_map(|line| &line.entries) {
+            self.record.apply(entry.clone());
+        }
+        self.replayed = lines.len();
     }
 
     fn with_lock(
@@ -100,22 +173,24 @@ impl PhotoLog {
         let mut result = Ok(());
         for line in bytes.split_inclusive(|byte| *byte == b'\n').filter(|line| line.ends_with(b"\n")) {
             self.offset += line.len() as u64;
-            match serde_json::from_slice::<Line>(line) {
-                Ok(line) => line.entries.into_iter().for_each(|entry| self.record.apply(entry)),
+            match serde_json::from_slice(line) {
+                Ok(line) => self.add_to_history(line),
                 Err(_) => result = Err(damaged(&self.path, "log of photos")),
             }
         }
         result
     }
 
-    fn write(&mut self, mut file: &File, line: &Line) -> io::Result<()> {
+    fn write(&mut self, mut file: &File, line: &FileLine) -> io::Result<()> {
         let mut bytes = serde_json::to_vec(line)?;
         bytes.push(b'\n');
         file.set_len(self.offset)?;
         file.seek(SeekFrom::Start(self.offset))?;
         file.write_all(&bytes)?;
         self.offset += bytes.len() as u64;
-        if line.entries.iter().any(Entry::needs_sync) { sync_file(file) } else { Ok(()) }
+        // An exchange that is lost is repeated, but only if the cluster has not been restored meanwhile.
+        let has_arrivals = line.exchange.as_ref().is_some_and(|exchange| !exchange.arrived.is_empty());
+        if has_arrivals || line.entries.iter().any(Entry::needs_sync) { sync_file(file) } else { Ok(()) }
     }
 
     fn error(&self, source: io::Error) -> SecretsError {

@@ -23,16 +23,22 @@
 //!
 //! | Step | Module |
 //! |---|---|
+//! | Read what the owner's other computers did, and apply the blocks that are in doubt | `exchange`, with `history` (pure); `enforce` |
 //! | Identify the inputs, and record which are edits | `inputs`, then `see` (pure) |
 //! | Read the balances that the command depends on | `observe`, into a `world` |
 //! | Decide what to encrypt, give, move, close and withhold | `plan` (pure) |
-//! | Act, in steps that can be interrupted and repeated | `executor`, with `step` (pure) |
+//! | Act, in steps that can be interrupted and repeated | `executor`, with `step` (pure); `fence` |
+//! | Store the new lines in the cluster | `exchange` |
 
 mod blocks;
 mod capture_time;
 mod change;
+mod enforce;
 pub(super) mod entry;
+mod exchange;
 mod executor;
+mod fence;
+mod history;
 pub(super) mod inputs;
 mod log;
 mod observe;
@@ -43,6 +49,7 @@ mod see;
 pub(super) mod step;
 #[cfg(test)]
 mod tests;
+mod warning;
 pub(super) mod world;
 
 pub(super) use capture_time::{CaptureTime, capture_time};
@@ -50,3 +57,4 @@ pub use change::{AppliedChange, PermissionChange, PermissionChanges};
 pub use executor::Photos;
 pub(super) use observe::Detail;
 pub use plan::{WithheldImage, WithheldReason};
+pub use warning::RecordWarning;

@@ -111,7 +111,7 @@ fn search_keys(name: &str, taken: Option<&CaptureTime>) -> Vec<Key> {
 }
 
 fn name_of(place: &Place) -> String {
-    fold_name(&Path::new(place.text()).file_stem().unwrap_or_default().to_string_lossy())
+    fold_name(&Path::new(&place.file_name()).file_stem().unwrap_or_default().to_string_lossy())
 }
 
 /// Returns the names that an editor may have extended to `name`, such as `a` for `a_edited` or `a copy`. An appended

@@ -88,6 +88,9 @@ pub enum ShareError {
         quote(.user)
     )]
     RecipientGone { user: String, album: String },
+    /// Access was taken away, but the cluster's copy of the owner's record lacks that.
+    #[error("the access has ended, but your other computers cannot learn of it until you repeat this command: {0}")]
+    RecordNotStored(SharingError),
 }
 
 impl ShareError {

@@ -163,6 +163,7 @@ impl Execution<'_> {
         let copies: Vec<ImageId> = editor.images().into_iter().map(|(copy, _)| copy).collect();
         let limited = uploaded.iter().filter(|uploaded| uploaded.planned.views.is_some());
         editor.count_views_of(&limited.map(|uploaded| uploaded.copy).collect());
+        editor.fence = photos.latest_fence();
         let link = editor.commit().await?.link;
 
         // A commit gives every new copy the link's full views and lifetime.

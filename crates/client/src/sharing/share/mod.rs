@@ -99,7 +99,8 @@ impl UserSession {
             execution.give_all(&plan).await
         };
         let result = share.await;
-        Ok(sharer.finish(result))
+        photos.finish_giving().await;
+        Ok(sharer.finish(&photos, result))
     }
 }
 
@@ -254,7 +255,10 @@ impl<'a> Sharer<'a> {
     }
 
     /// Returns the outcome. If `result` is an error, the work stopped early.
-    pub fn finish(&self, result: Result<(), ShareError>) -> ShareOutcome {
+    pub fn finish(&self, photos: &Photos<'_>, result: Result<(), ShareError>) -> ShareOutcome {
+        for warning in photos.take_warnings() {
+            self.warn(ShareWarning::OwnerRecord { detail: warning.to_string() });
+        }
         if let Err(error) = result {
             self.fail(None, error);
         }

@@ -160,6 +160,8 @@ pub enum ShareWarning {
     Withheld(Vec<WithheldImage>),
     /// An input was skipped, because it is a duplicate or an earlier version of the input `same_as`.
     SamePhoto { image: String, same_as: String },
+    /// The exchange of your record with the cluster failed, or made this command close other images again.
+    OwnerRecord { detail: String },
 }
 
 impl ShareWarning {
@@ -214,6 +216,7 @@ impl fmt::Display for ShareWarning {
             ShareWarning::SamePhoto { image, same_as } => {
                 write!(formatter, "skipped {image}: it is the same photo as {same_as}")
             }
+            ShareWarning::OwnerRecord { detail } => formatter.write_str(detail),
             ShareWarning::LinkListNotUpdated { link, reason } => {
                 write!(formatter, "removed images no longer open, but link {link} still has their names: {reason}")
             }

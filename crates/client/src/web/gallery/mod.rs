@@ -203,7 +203,9 @@ async fn respond(gallery: Data<GalleryAppState>, Json(request): Json<InboxReques
     let item = session.inbox_item(number).await.map_err(api_error)?.letter;
     let mut photos = Photos::open(session, &gallery.limits).await.map_err(api_error)?;
     let restores = false;
-    match photos.approve(&item, views, restores).await.map_err(api_error)? {
+    let result = photos.approve(&item, views, restores).await;
+    photos.finish_giving().await;
+    match result.map_err(api_error)? {
         Ok(response) => Ok(Json(response)),
         Err(image) => Err(api_error(withheld::describe_withheld(&[image]).unwrap_or_default())),
     }

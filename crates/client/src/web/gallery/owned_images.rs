@@ -22,8 +22,9 @@ use super::{GalleryAppState, JsonResult, api_error, display_name, modified_at};
 use crate::api::new_request_id;
 use crate::keystore::{CatalogEntry, OriginalImageHash};
 use crate::sharing::Album;
+use crate::sharing::ShareError;
 use crate::sharing::closed_links::{ClosedLinks, closed_links};
-use crate::sharing::photos::{AppliedChange, PermissionChange, PermissionChanges};
+use crate::sharing::photos::{AppliedChange, PermissionChange, PermissionChanges, Photos};
 use crate::sharing::{DecryptedShareLink, SharingError, UserNames};
 
 /// The number of recent audit entries searched for views.
@@ -101,6 +102,9 @@ struct UnmergedCard {
 /// Lists the user's own images.
 pub async fn list_owned(gallery: Data<GalleryAppState>) -> JsonResult<Vec<OwnedImageCard>> {
     let session = &gallery.session;
+    for warning in Photos::catch_up(session, &gallery.limits).await.map_err(api_error)? {
+        log::warn!("{warning}");
+    }
     let images = session.images(&gallery.limits).await.map_err(api_error)?;
     let recipient_ids: Vec<UserId> = images.iter().flat_map(|image| image.rights.keys().copied()).collect();
     let closed = closed_links(session, &recipient_ids).await.map_err(api_error)?;
@@ -304,8 +308,10 @@ async fn change_permission(
     for index in 0..changes.count() {
         results.push(changes.apply(index, new_request_id()).await);
     }
+    let stored = changes.photos.finish().await.map_err(ShareError::RecordNotStored);
     let applied = results.into_iter().filter_map(Result::transpose).collect::<Result<_, _>>().map_err(api_error)?;
     changes.update_link_lists().await.map_err(api_error)?;
+    stored.map_err(api_error)?;
     changes.photos.take_damage().map_or(Ok(applied), |error| Err(api_error(error)))
 }
 

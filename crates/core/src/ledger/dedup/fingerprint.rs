@@ -7,6 +7,7 @@
 
 use image_cloud_base::protocol::inbox::InboxAction;
 use image_cloud_base::protocol::ledger::{KvOperation, KvPrecondition, LedgerRequest};
+use image_cloud_base::protocol::owner::OwnerAction;
 use image_cloud_base::protocol::share_links::ShareLinkAction;
 use image_cloud_base::protocol::user::UserAccountCommand;
 
@@ -50,6 +51,15 @@ pub(in crate::ledger) fn fingerprint(request: &LedgerRequest) -> RequestFingerpr
             ShareLinkAction::View { image } => hash(32, &[&image.0]),
         },
         LedgerRequest::ReserveUpload { blob, .. } => hash(40, &[&blob.hash.0, &blob.bytes.to_be_bytes()]),
+        LedgerRequest::Owner(command) => match &command.action {
+            OwnerAction::RaiseFence => hash(50, &[]),
+            OwnerAction::WriteRecord(write) => {
+                let hashes: Vec<&[u8]> = write.parts.iter().map(|part| &part.file.hash.0[..]).collect();
+                hash(51, &hashes);
+            }
+        },
+        // A retry may carry a newer fence.
+        LedgerRequest::Fenced { request, .. } => return fingerprint(&request.clone().into()),
     }
     let mut prefix = [0; 8];
     hasher.finalize_xof().fill(&mut prefix);

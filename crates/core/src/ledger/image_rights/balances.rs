@@ -37,6 +37,21 @@ impl ImageRightsState {
         ImageRightsState { expires, rights, leases_returnable }
     }
 
+    /// Whether the action lets nobody do more than before.
+    pub fn is_only_reduced_by(&self, action: &ImageRightsAction, now: UnixMillis) -> bool {
+        match *action {
+            ImageRightsAction::Revoke { .. } | ImageRightsAction::Burn => true,
+            ImageRightsAction::SetQuota { user, left } => left <= self.rights.get(&user).map_or(0, |right| right.left),
+            ImageRightsAction::Expire { at: Some(at) } => at <= now || self.expires.is_none_or(|expires| at <= expires),
+            ImageRightsAction::AllowReturns { allowed } => !allowed,
+            ImageRightsAction::Expire { at: None }
+            | ImageRightsAction::Grant { .. }
+            | ImageRightsAction::View
+            | ImageRightsAction::Lease { .. }
+            | ImageRightsAction::Return { .. } => false,
+        }
+    }
+
     /// Performs the action if the rights permit it. `lease` is the lease that an [`ImageRightsAction::Return`] refers
     /// to. Returns the affected user's new balance, or `None` if the action applies to the whole image.
     pub fn perform(

@@ -23,6 +23,20 @@ impl BlobService {
         let find_shares = move || Ok(find_lost_shares(&ledger, owner, monitor.core.lock().lost()));
         self.store.run_blocking(find_shares).await.map_err(store_problem)
     }
+
+    /// Returns those of `blobs` that are lost.
+    pub(crate) async fn lost_among(&self, mut blobs: Vec<BlobRef>) -> Result<Vec<BlobRef>, ProblemDetails> {
+        if blobs.is_empty() || self.monitor.report.borrow().status.lost == 0 {
+            return Ok(Vec::new());
+        }
+        let monitor = self.monitor.clone();
+        let retain_lost = move || {
+            let core = monitor.core.lock();
+            blobs.retain(|blob| core.lost().contains(blob));
+            Ok(blobs)
+        };
+        self.store.run_blocking(retain_lost).await.map_err(store_problem)
+    }
 }
 
 fn find_lost_shares(ledger: &Ledger, owner: UserId, lost: &BTreeSet<BlobRef>) -> LostShareList {

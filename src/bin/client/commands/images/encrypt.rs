@@ -145,7 +145,10 @@ impl EncryptCommand {
             lifetime,
             is_local: local,
         };
-        self.encrypt(Sealer::Owned(terms), &session.cluster, add_permission_fields).await
+        let result = self.encrypt(Sealer::Owned(terms), &session.cluster, add_permission_fields).await;
+        photos.finish_giving().await;
+        photos.take_warnings().into_iter().for_each(warn);
+        result
     }
 
     /// Encrypts all images and prints a report for each. `extend_report` can add fields to that report.

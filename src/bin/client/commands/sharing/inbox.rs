@@ -24,7 +24,7 @@ use crate::support::exit_codes::{CliExitCode, CommandError, all_withheld_error, 
 use crate::support::image_arguments::InputImagesArgument;
 use crate::support::image_batch::Planner;
 use crate::support::output::{OutputFormat, json_line, print_line};
-use crate::support::report::{Reporter, notify};
+use crate::support::report::{Reporter, notify, warn};
 use crate::support::user_identity::UserIdentityArguments;
 use crate::support::withheld::{RestoreArgument, report_withheld};
 
@@ -176,6 +176,9 @@ pub async fn approve(
     };
     let batch = Batch::new("approved", "requests", numbers.len(), target);
     respond_to_each(&numbers, &batch, common.output, approve_one).await;
+    let photos = photos.into_inner();
+    photos.finish_giving().await;
+    photos.take_warnings().into_iter().for_each(warn);
 
     let (withheld_numbers, images): (Vec<u64>, Vec<WithheldImage>) = withheld.into_inner().into_iter().unzip();
     let undo = |image: &WithheldImage| {

@@ -8,6 +8,7 @@ use image_cloud_base::id::RequestId;
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::units::format::{list_names, pluralize};
 use image_cloud_client::sharing::RemovedGrantee;
+use image_cloud_client::sharing::ShareError;
 use image_cloud_client::sharing::SharingError;
 use image_cloud_client::sharing::batch::{BatchError, PlannedImage};
 use image_cloud_client::sharing::photos::{
@@ -90,6 +91,10 @@ impl PermissionCommand<'_> {
                 Err(error) => batch.runner.defer_error(error.into()),
             }
         }
+        if let Err(error) = changes.photos.finish().await {
+            batch.runner.defer_error(ShareError::RecordNotStored(error).into());
+        }
+        changes.photos.take_warnings().into_iter().for_each(warn);
         if let Some(error) = changes.photos.take_damage() {
             let error = CommandError::from(error)
                 .with_hints("; hint: then repeat this command, so that it is complete and remembered");

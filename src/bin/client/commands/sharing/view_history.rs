@@ -15,6 +15,7 @@ use image_cloud_client::sharing::audit::{ImageAuditReport, verify};
 use image_cloud_client::sharing::batch::PlannedImage;
 use image_cloud_client::sharing::closed_links::{ClosedLinks, closed_links};
 use image_cloud_client::sharing::open_images::{Recipients, find_recipients, open_images};
+use image_cloud_client::sharing::photos::Photos;
 use image_cloud_client::sharing::{UserNames, UserSession};
 use serde_json::json;
 
@@ -213,6 +214,7 @@ fn format_quota(views: u64) -> String {
 
 pub async fn images(arguments: &ListImagesArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let session = arguments.user.open(target).await?;
+    Photos::catch_up(&session, &target.limits()).await?.into_iter().for_each(warn);
     let catalog = session.identity.readable_catalog_entries();
     let mut recipients = Recipients::new();
     let images = if let Some(name) = &arguments.to {

@@ -10,6 +10,7 @@ use image_cloud_base::terminal::StandardStream;
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::keystore::UserIdentity;
 use image_cloud_client::sharing::output_file::{OutputDestination, OverwritePolicy};
+use image_cloud_client::sharing::photos::{Photos, RecordWarning};
 use image_cloud_client::sharing::{SharingError, UserSession};
 use serde_json::json;
 
@@ -180,10 +181,15 @@ async fn rotate(
 ) -> Result<(), CommandError> {
     let mut session = user.open(target).await?;
     let keys = session.rotate_keys().await?;
+    // This encrypts the record to the new keys, which are all that another computer gets.
+    let warnings = Photos::catch_up(&session, &target.limits())
+        .await
+        .unwrap_or_else(|error| vec![RecordWarning::NotExchanged { reason: error.to_string() }]);
     let name = session.identity.name();
     let key = keys.id();
     let report = Report::new("keys_rotated", json!({ "name": name, "user": session.identity.user(), "key": key }));
-    reporter.print(&report.message(format!("rotated the keys for {name} (new key ID: {key})")))
+    let report = report.message(format!("rotated the keys for {name} (new key ID: {key})"));
+    reporter.print(&report.warnings(warnings.iter().map(RecordWarning::to_string)))
 }
 
 fn write_private_file(path: &Path, contents: &str) -> std::io::Result<()> {

@@ -220,11 +220,23 @@ impl Planner<'_> {
         let readers: BTreeSet<&String> = album.recipients().map(|(name, _)| name).collect();
         let images: BTreeSet<ImageId> = members.iter().map(|member| member.image).collect();
         let photos = self.record.photos_of(members.iter().map(|member| &member.contents));
+        // Another computer of the owner's may have an album with the same name.
+        let all_images = album.album.pictures.iter().chain(&album.state.former_images);
+        let all_contents: Vec<Contents> = all_images.map(|image| self.world.catalog.contents(*image)).collect();
+        let all_photos = self.record.photos_of(&all_contents);
         let mut ended = Vec::new();
         for (&(image, holder), gift) in self.record.gifts.iter().filter(|(_, gift)| gift.numbers.contains_key(&route)) {
-            let has_photo = self.record.photo(&gift.contents).is_some_and(|photo| photos.contains(&photo));
+            let photo = self.record.photo(&gift.contents);
+            let name = self.world.holder_name(holder);
+            let had_photo = photo.is_some_and(|photo| all_photos.contains(&photo));
+            let had_recipient =
+                album.album.readers.contains_key(&name) || album.state.former_recipients.contains(&name);
+            if !had_photo || !had_recipient {
+                continue;
+            }
+            let has_photo = photo.is_some_and(|photo| photos.contains(&photo));
             let is_member = images.contains(&image) || (has_photo && !gift.is_own);
-            if !is_member || !readers.contains(&self.world.holder_name(holder)) {
+            if !is_member || !readers.contains(&name) {
                 ended.push(((image, holder), gift.clone()));
             }
         }

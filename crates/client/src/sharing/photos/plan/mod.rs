@@ -13,6 +13,7 @@
 mod adopt;
 mod album;
 mod album_links;
+mod enforce;
 mod give;
 mod grant;
 mod location;
@@ -43,6 +44,8 @@ use crate::sharing::LinkRecipient;
 pub enum Command<'a> {
     /// Only records what other programs did.
     Adopt,
+    /// Closes the observed copies as far as a block bars them.
+    Enforce,
     Share {
         users: &'a [(UserId, u64)],
         links: &'a [LinkRecipient],
@@ -86,6 +89,7 @@ pub fn plan(command: &Command<'_>, inputs: &[Input], record: &Record, world: &Wo
     planner.plan.known_blocks = record.blocks.len();
     match *command {
         Command::Adopt => planner.adopt(),
+        Command::Enforce => planner.enforce(),
         Command::Share { users, links, expiry, restores, .. } => planner.share(users, links, expiry, restores),
         Command::Encrypt { users, restores } => planner.encrypt(users, restores),
         Command::Album(changes) => planner.album(changes),

@@ -1,0 +1,45 @@
+//! An owner's fence and record (`protocol/owner.rs`), from cluster version 14.
+
+use image_cloud_base::protocol::blobs::FileHash;
+use image_cloud_base::protocol::owner::{OwnerChangeResponse, OwnerState, RecordWriteRequest, route};
+use reqwest::Method;
+
+use super::cluster_client::Cluster;
+use super::error::ClientError;
+use super::request_signer::{UserRequestSigner, new_request_id};
+
+impl Cluster {
+    /// Returns the signer's fence, and at least the parts of the record that follow `after`.
+    pub(crate) async fn owner_state(
+        &self,
+        signer: &UserRequestSigner,
+        after: Option<FileHash>,
+    ) -> Result<OwnerState, ClientError> {
+        let query = after.map(|hash| format!("?after={hash}")).unwrap_or_default();
+        let path = format!("{}{query}", route::OWNER);
+        self.send_signed(signer, new_request_id(), Method::GET, &path, Vec::new()).await
+    }
+
+    pub(crate) async fn raise_fence(&self, signer: &UserRequestSigner) -> Result<OwnerChangeResponse, ClientError> {
+        self.send_signed(signer, new_request_id(), Method::POST, route::FENCE, Vec::new()).await
+    }
+
+    pub(crate) async fn write_record(
+        &self,
+        signer: &UserRequestSigner,
+        request: &RecordWriteRequest,
+    ) -> Result<OwnerChangeResponse, ClientError> {
+        self.post_signed(signer, new_request_id(), route::RECORD, request).await
+    }
+
+    /// Downloads a part of the signer's record that is not inline.
+    pub(crate) async fn read_record_part(
+        &self,
+        signer: &UserRequestSigner,
+        hash: FileHash,
+    ) -> Result<Vec<u8>, ClientError> {
+        let response = self.start_download(signer, &format!("{}?part={hash}", route::RECORD)).await?;
+        let address = response.url().origin().ascii_serialization();
+        self.read_blob(response).await.map_err(|source| ClientError::Exchange { address, source })
+    }
+}
