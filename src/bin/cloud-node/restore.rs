@@ -28,6 +28,9 @@ use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 
 use crate::local_cluster::ClusterPathArguments;
 
+const REVIVED_TOKEN_NOTE: &str =
+    "The admin token in these secrets is valid. If you had replaced it, run `cloud-node key new-token` again.";
+
 /// Timeout for probing former members. Mistaking a running member for a dead one would cause split brain.
 const MEMBER_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -133,7 +136,7 @@ pub fn restore(arguments: &RestoreBackupArguments) -> Result<String, NodeError> 
         Ok(format!(
             "{summary}.\n{images_line}All changes since the backup are rolled back: spent views and revoked \
              permissions are restored. Users who registered after the backup must register again with the same \
-             name.\n{}",
+             name.\n{REVIVED_TOKEN_NOTE}\n{}",
             recovery.next_commands(node, &addresses)
         ))
     })
@@ -152,7 +155,8 @@ pub fn rescue(arguments: &RescueClusterArguments) -> Result<String, NodeError> {
         if !yes {
             return Err(DisasterRecoveryError::NotConfirmed(summary).into());
         }
-        let mut text = format!("{summary}.\nData that existed only on the other nodes is lost.\n");
+        let mut text =
+            format!("{summary}.\nData that existed only on the other nodes is lost.\n{REVIVED_TOKEN_NOTE}\n");
         if let Some(old_data) = plan.execute().await? {
             let _ = writeln!(
                 text,

@@ -89,6 +89,19 @@ impl Cluster {
         self.update_directory(node);
     }
 
+    /// Stops and starts a node. Meanwhile, a node that shares its directory may follow a peer.
+    fn restart(&mut self, node: usize, peer: usize) {
+        self.refresh(node);
+        let directory = self.nodes[node].directory;
+        let saved = token::save(&self.nodes[node].history, Some(&self.directories[directory].file));
+        assert!(saved.token.is_none() || self.nodes[node].history.token != self.directories[directory].file);
+        if node == 0 && peer != 0 {
+            self.pull(1, peer);
+        }
+        let Directory { file, noted, .. } = &self.directories[directory];
+        self.nodes[node].history = token::resume(saved, file, noted);
+    }
+
     /// Adds a node whose directory was copied long ago, or comes from before a restore.
     fn join(&mut self, file: TokenText) {
         let history = token::new_history(file.clone(), file != text("first"));
@@ -136,6 +149,7 @@ fn check_tokens(seed: u64, omission: Option<Omission>) -> Result<(), &'static st
                 require(cluster.nodes[founder].history.token == before, "an old file has revived its token")?;
             }
             3 => cluster.join(if rng.random() { old_token } else { text("from before a restore") }),
+            4 => cluster.restart(founder, rng.random_range(0..founders)),
             _ => cluster.pull(rng.random_range(0..cluster.nodes.len()), rng.random_range(0..cluster.nodes.len())),
         }
     }
@@ -243,4 +257,23 @@ fn all_nodes_follow_the_latest_retirement_or_undo() {
             assert_eq!(holder.retired.contains(&LOCAL_KEY), node == 0, "seed {seed}");
         }
     }
+}
+
+#[test]
+fn copying_a_token_settles_two_that_have_no_order() {
+    let [mut first, mut second] = ["leaked", "safe"].map(|name| token::new_history(text(name), true));
+    token::merge(&mut first, &second);
+    token::observe_file(&mut first, &text("safe"), &NotedRanks::new());
+    token::merge(&mut second, &first);
+    assert_eq!([first.token, second.token], [text("safe"), text("safe")]);
+}
+
+#[test]
+fn node_whose_file_was_overwritten_while_it_was_down_follows_its_peers() {
+    let mut history = token::new_history(text("leaked"), false);
+    token::observe_file(&mut history, &text("safe"), &NotedRanks::new());
+    let saved = token::save(&history, Some(&text("safe")));
+    let mut resumed = token::resume(saved, &text("leaked"), &NotedRanks::new());
+    token::merge(&mut resumed, &history);
+    assert_eq!(resumed, history);
 }

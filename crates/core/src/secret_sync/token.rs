@@ -19,6 +19,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use image_cloud_base::protocol::secret_sync::{TokenDigest, TokenHistory, TokenText};
+use serde::{Deserialize, Serialize};
 
 /// The rank of the token that a cluster was created with, in a new history.
 const ORIGINAL_RANK: u64 = 0;
@@ -40,6 +41,41 @@ pub enum DirectoryUpdate {
     NoteAndToken,
 }
 
+/// A history as a node stores it among its data. That is no place for a secret, so it has the token only while the
+/// token file does not.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedHistory {
+    pub token: Option<TokenText>,
+    digest: TokenDigest,
+    rank: u64,
+    known: BTreeSet<TokenDigest>,
+}
+
+/// `file` is `None` if the token file is unreadable.
+pub fn save(history: &TokenHistory, file: Option<&TokenText>) -> SavedHistory {
+    let is_in_file = file == Some(&history.token);
+    let token = if is_in_file { None } else { Some(history.token.clone()) };
+    SavedHistory { token, digest: history.token.digest(), rank: history.rank, known: history.known.clone() }
+}
+
+/// Reverses [`save`], although the file may have changed while the node was down.
+pub fn resume(saved: SavedHistory, file: &TokenText, noted: &NotedRanks) -> TokenHistory {
+    let SavedHistory { token, digest, rank, mut known } = saved;
+    if let Some(token) = token {
+        return TokenHistory { token, rank, known };
+    }
+    let rank = if file.digest() == digest {
+        rank
+    } else if known.contains(&file.digest()) {
+        // An older token has overwritten the node's only copy of the newest, so any member's token takes precedence.
+        ORIGINAL_RANK
+    } else {
+        rank_of_replacement(rank, file, noted)
+    };
+    known.insert(file.digest());
+    TokenHistory { token: file.clone(), rank, known }
+}
+
 /// Starts a history. `is_replacement` is whether `cloud-node key new-token` created the token.
 pub fn new_history(token: TokenText, is_replacement: bool) -> TokenHistory {
     let rank = if is_replacement { INHERITED_RANK } else { ORIGINAL_RANK };
@@ -51,19 +87,27 @@ pub fn observe_file(history: &mut TokenHistory, file: &TokenText, noted: &NotedR
     if history.known.contains(&file.digest()) {
         return;
     }
-    let highest_noted = noted.values().copied().max().unwrap_or(ORIGINAL_RANK);
-    let highest_rank = history.rank.max(highest_noted).max(CONFIRMED_RANK);
-    let rank = noted.get(&file.digest()).copied().unwrap_or(highest_rank.saturating_add(1));
+    let rank = rank_of_replacement(history.rank, file, noted);
     let known = BTreeSet::from([file.digest()]);
     merge(history, &TokenHistory { token: file.clone(), rank, known });
 }
 
+fn rank_of_replacement(previous_rank: u64, file: &TokenText, noted: &NotedRanks) -> u64 {
+    let highest_noted = noted.values().copied().max().unwrap_or(ORIGINAL_RANK);
+    let highest_rank = previous_rank.max(highest_noted).max(CONFIRMED_RANK);
+    noted.get(&file.digest()).copied().unwrap_or(highest_rank.saturating_add(1))
+}
+
 /// Merges a member's history into `history`.
 pub fn merge(history: &mut TokenHistory, peer: &TokenHistory) {
+    // The peer's token stays unknown, so that the operator can settle the matter by copying it here.
+    if are_unordered(history, peer) {
+        return;
+    }
     history.known.extend(&peer.known);
     // The digest decides between concurrent replacements.
     let is_newer = (peer.rank, peer.token.digest()) > (history.rank, history.token.digest());
-    if is_newer && !are_unordered(history, peer) {
+    if is_newer {
         history.token = peer.token.clone();
         history.rank = peer.rank;
     }

@@ -117,7 +117,7 @@ pub fn reset_all(config: &ClusterConfig, confirmed: bool) -> Result<String, Node
     let mut notes = link_notes;
     if !preserved.is_empty() {
         let preserved = format::format_list(preserved);
-        notes += &format!("Data preserved by `cloud-node rescue`, `create` or `join` was not deleted: {preserved}\n");
+        notes += &format!("Data that was set aside, and keys that no bundle has, were not deleted: {preserved}\n");
     }
     if let Some(bundle) = config.secrets.as_ref().filter(|bundle| bundle.exists()) {
         notes += &format!("The secrets bundle was not deleted: {}\n", one_line(bundle.display()));
@@ -156,8 +156,9 @@ fn plan_reset(data: &Path) -> Result<ResetPlan, DataDirError> {
         if is_node || is_secrets || is_state_of_up_command {
             plan.link_notes += &describe_links(&data.join(entry_name));
             plan.to_delete.push(data.join(original_name));
-        } else if original_name.starts_with("node-") || original_name.starts_with("old-") {
-            // `rescue` leaves `node-N.old-INCARNATION`, and `create` and `join` leave `old-N`.
+        } else if ["node-", "old-", "keys-"].iter().any(|prefix| original_name.starts_with(prefix)) {
+            // `rescue` leaves `node-N.old-INCARNATION`, and `create` and `join` leave `old-N`. Beside read-only secrets,
+            // `keys-N-CLUSTER` may have the only copy of a key.
             plan.preserved.insert(0, one_line(data.join(entry_name).display()));
         }
     }

@@ -16,7 +16,7 @@ pub enum DisasterRecoveryError {
     NoBackup { path: PathBuf, why: BackupError },
     #[error(
         "{path} is missing cluster key {key}, which is required to decrypt this backup's images; hint: pass a copy \
-         of the cluster's secrets with --secrets"
+         of the cluster's secrets with --secrets; a server with read-only secrets has newer keys in data/keys-N-CLUSTER"
     )]
     MissingKey { path: PathBuf, key: KeyId },
     #[error(

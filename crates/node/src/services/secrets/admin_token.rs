@@ -2,13 +2,13 @@
 //!
 //! The node saves its history in its data directory, so it keeps the newest token even if its secrets are read-only.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use image_cloud_base::config::secrets::{ADMIN_TOKEN_FILE, AdminToken, SecretDirectory, SecretsError};
 use image_cloud_base::protocol::secret_sync::{TokenHistory, TokenText};
 use image_cloud_base::time::{MonotonicTime, now};
-use image_cloud_core::secret_sync::token::{self, DirectoryUpdate, NotedRanks};
+use image_cloud_core::secret_sync::token::{self, DirectoryUpdate, NotedRanks, SavedHistory};
 use parking_lot::Mutex;
 
 use super::records::{self, FailureLog};
@@ -16,7 +16,7 @@ use super::records::{self, FailureLog};
 /// Maximum age of the cached token.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The node's [`TokenHistory`], among its own records.
+/// The node's [`SavedHistory`], among its own records.
 const HISTORY_FILE: &str = "admin-token.json";
 
 /// The [`NotedRanks`], in the secrets directory.
@@ -38,7 +38,7 @@ struct TokenState {
     token: AdminToken,
     history: TokenHistory,
     /// The history on disk.
-    saved: Option<TokenHistory>,
+    saved: Option<SavedHistory>,
     is_following: bool,
     read_failures: FailureLog,
     save_failures: FailureLog,
@@ -48,12 +48,14 @@ struct TokenState {
 impl AdminTokenStore {
     /// Opens the store of a node whose token file holds `file_token`.
     pub fn open(secrets_directory: PathBuf, own_records: PathBuf, file_token: AdminToken) -> AdminTokenStore {
-        let loaded = records::read::<TokenHistory>(&own_records, HISTORY_FILE);
+        let loaded = records::read::<SavedHistory>(&own_records, HISTORY_FILE);
         let loaded = FailureLog::default().check("cannot read the newest admin token, using admin.token", loaded);
-        let saved = loaded.flatten().filter(has_valid_token);
+        let saved = loaded.flatten();
+        let noted = read_noted_ranks(&secrets_directory);
+        let resumed = saved.clone().map(|saved| token::resume(saved, &text_of(&file_token), &noted));
         let mut state = TokenState {
             checked_at: now(),
-            history: saved.clone().unwrap_or_else(|| new_history(&file_token)),
+            history: resumed.filter(has_valid_token).unwrap_or_else(|| new_history(&file_token)),
             token: file_token,
             is_following: saved.is_some(),
             saved,
@@ -152,7 +154,11 @@ impl AdminTokenStore {
         match file_token {
             Some(file_token) if !state.is_following => state.history = new_history(&file_token),
             Some(file_token) if !state.history.known.contains(&text_of(&file_token).digest()) => {
-                token::observe_file(&mut state.history, &text_of(&file_token), &self.noted_ranks());
+                token::observe_file(
+                    &mut state.history,
+                    &text_of(&file_token),
+                    &read_noted_ranks(&self.secrets_directory),
+                );
                 // A failure is logged by the next exchange with a peer, which repeats this.
                 let _ = self.update_directory(&state.history, &[DirectoryUpdate::Note]);
             }
@@ -163,12 +169,17 @@ impl AdminTokenStore {
     }
 
     fn save(&self, state: &mut TokenState) {
-        if !state.is_following || state.saved.as_ref() == Some(&state.history) {
+        if !state.is_following {
             return;
         }
-        let written = records::write(&self.own_records, HISTORY_FILE, &state.history);
+        let file_token = AdminToken::read(&self.secrets_directory.join(ADMIN_TOKEN_FILE)).ok();
+        let saved = token::save(&state.history, file_token.as_ref().map(text_of).as_ref());
+        if state.saved.as_ref() == Some(&saved) {
+            return;
+        }
+        let written = records::write(&self.own_records, HISTORY_FILE, &saved);
         if state.save_failures.check("cannot save the newest admin token", written).is_some() {
-            state.saved = Some(state.history.clone());
+            state.saved = Some(saved);
         }
     }
 
@@ -186,7 +197,7 @@ impl AdminTokenStore {
             return Ok(());
         }
 
-        let mut noted = self.noted_ranks();
+        let mut noted = read_noted_ranks(&self.secrets_directory);
         noted.insert(history.token.digest(), history.rank);
         records::write(&self.secrets_directory, RANKS_FILE, &noted)?;
         if update == DirectoryUpdate::NoteAndToken
@@ -200,16 +211,18 @@ impl AdminTokenStore {
 
     fn plan_update(&self, history: &TokenHistory) -> DirectoryUpdate {
         match AdminToken::read(&self.secrets_directory.join(ADMIN_TOKEN_FILE)) {
-            Ok(file_token) => token::plan_directory_update(history, &text_of(&file_token), &self.noted_ranks()),
+            Ok(file_token) => {
+                token::plan_directory_update(history, &text_of(&file_token), &read_noted_ranks(&self.secrets_directory))
+            }
             // Somebody may be copying a new file there.
             Err(_) => DirectoryUpdate::Nothing,
         }
     }
+}
 
-    /// Damaged notes count as empty, so that they cannot block a replacement.
-    fn noted_ranks(&self) -> NotedRanks {
-        records::read(&self.secrets_directory, RANKS_FILE).ok().flatten().unwrap_or_default()
-    }
+/// Damaged notes count as empty, so that they cannot block a replacement.
+fn read_noted_ranks(secrets_directory: &Path) -> NotedRanks {
+    records::read(secrets_directory, RANKS_FILE).ok().flatten().unwrap_or_default()
 }
 
 impl TokenState {
