@@ -4,7 +4,7 @@
 use std::fs;
 
 use image_cloud_client::sharing::batch::{Scan, ScanOptions, Wanted};
-use image_cloud_client::sharing::photos::{PermissionChange, PermissionChanges};
+use image_cloud_client::sharing::photos::{PermissionChange, PermissionChanges, Photos};
 use image_cloud_image::ImageSizeLimits;
 use serde_json::Value;
 use testkit::program::quote;
@@ -43,14 +43,18 @@ async fn second_computer_lists_withholds_and_revokes_what_the_first_has_shared()
     assert!(list.contains("b.png") && !list.contains("a.png"), "{list}");
     run_on(&fixture, "desktop", 5, "share @copy/first.png --to bob=9").await;
     // An album of the same name is another album.
+    save(&fixture, "trip/c.png", &test_png(4));
+    alice(&fixture, "album Trip @trip/c.png").await;
+    alice(&fixture, "album Trip --remove c.png").await;
     save(&fixture, "copy/third.png", &test_png(3));
     run_on(&fixture, "desktop", 0, "album Trip @copy/third.png --to bob=5").await;
+    fixture.run_expecting(5, "album Trip @trip/c.png --user alice").await;
     alice(&fixture, "album Trip --repair").await;
     assert_eq!(open_views(&fixture).await, [3, 5]);
 
     run_on(&fixture, "desktop", 0, "revoke @copy/second.png bob").await;
     assert_eq!(open_views(&fixture).await, [5]);
-    fixture.run_expecting(5, "share @trip --to bob=3 --user alice").await;
+    fixture.run_expecting(5, "share @trip/a.png @trip/b.png --to bob=3 --user alice").await;
 
     for entry in fs::read_dir(fixture.cluster.directory().join("data/node-1/raft/log")).unwrap() {
         let log = String::from_utf8_lossy(&fs::read(entry.unwrap().path()).unwrap()).into_owned();
@@ -89,6 +93,23 @@ async fn late_request_fails_only_if_it_would_undo_a_revocation() {
     run_on(&fixture, "desktop", 0, "expire @copy/second.png --in 0s").await;
     assert_eq!(count_failures(extension).await, 1);
     assert_eq!(run_on(&fixture, "desktop", 0, "images --to bob -o json").await.trim(), "[]");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_approval_does_not_lift_a_revocation_that_came_after_its_start() {
+    let fixture = start().await;
+    alice(&fixture, "share @trip --to bob=3").await;
+    alice(&fixture, "revoke @trip/b.png bob").await;
+    fixture.run_ok("request @trip/locked_a.png --views 3 --user bob").await;
+    let session = testkit::p2p::open_session(&fixture, "alice").await;
+    let request = session.inbox_item(3).await.unwrap().letter;
+    let mut photos = Photos::open(&session, &ImageSizeLimits::default()).await.unwrap();
+    alice(&fixture, "revoke @trip/a.png bob").await;
+
+    let restores = true;
+    assert!(photos.approve(&request, None, restores).await.is_err());
+    assert!(open_views(&fixture).await.is_empty());
+    fixture.run_expecting(5, "share @trip/a.png --to bob=3 --user alice").await;
 }
 
 /// Returns the IDs of the lines that the cluster has, in the order that a computer's log gives them.
@@ -131,7 +152,13 @@ async fn first_command_after_a_restore_closes_what_was_taken_away_since_the_back
     alice(&fixture, "album Trip @trip --to bob=3").await;
     alice(&fixture, "share @trip/a.png --link Bob=2").await;
     fixture.cluster.run_client_ok("backup cluster.icb --with-images").await;
-    for command in ["revoke @trip/a.png bob", "expire @trip/b.png --in 0s", "album Trip --remove c.png"] {
+    // Carol registers after the backup, and again after the restore.
+    fixture.run_ok("register carol").await;
+    save(&fixture, "e.png", &test_png(5));
+    alice(&fixture, "encrypt @e.png --to carol=1 -o @locked.png").await;
+    for command in
+        ["revoke @e.png carol", "revoke @trip/a.png bob", "expire @trip/b.png --in 0s", "album Trip --remove c.png"]
+    {
         alice(&fixture, command).await;
     }
     fixture.cluster.kill(1);
@@ -141,9 +168,11 @@ async fn first_command_after_a_restore_closes_what_was_taken_away_since_the_back
     fixture.cluster.wait_until_stable().await;
 
     let list = alice(&fixture, "images --to bob").await;
-    assert!(list.contains("access to 4 images again"), "{list}");
+    assert!(list.contains("access to a.jpg, a.png, b.png, c.png, e.png again"), "{list}");
     let open: Vec<Value> = serde_json::from_str(&alice(&fixture, "images --to bob -o json").await).unwrap();
     assert_eq!(open.len(), 1, "{list}");
+    fixture.run_ok("register carol").await;
+    fixture.run_expecting(5, "view @locked.png --user carol -o @seen.png").await;
     set_up(&fixture, "desktop").await;
     run_on(&fixture, "desktop", 5, "share @copy --to bob=9").await;
 }

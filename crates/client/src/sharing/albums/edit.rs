@@ -196,6 +196,9 @@ impl<'a> AlbumContext<'a> {
     async fn remove(&self, removals: Removals, deletes: bool) -> Result<(), ShareError> {
         let sharer = self.execution.sharer;
         let mut plan = self.plan(&removals.changes);
+        // A command that has passed the first raise of the fence must find the blocks before anything is closed.
+        self.execution.photos.log(std::mem::take(&mut plan.entries))?;
+        self.execution.photos.start_taking_away().await;
         self.execution.restrict(&mut plan).await?;
         for removal in removals.reports {
             sharer.report_removal(removal);

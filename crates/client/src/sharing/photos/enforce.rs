@@ -33,8 +33,8 @@ impl Photos<'_> {
         results.into_iter().try_for_each(|result| result.map(drop))?;
 
         let closed: BTreeSet<_> = repairs.iter().flatten().filter_map(Step::depends_on).collect();
-        if let Some(&first) = closed.first() {
-            self.warn(RecordWarning::ClosedAgain { images: closed.len(), example: self.name(first) });
+        if !closed.is_empty() {
+            self.warn(RecordWarning::ClosedAgain { names: closed.into_iter().map(|image| self.name(image)).collect() });
         }
         let result = self.with_log(|log| log.append_enforced(contents));
         self.note_damage(result.err());
@@ -55,8 +55,11 @@ impl Photos<'_> {
         for id in ids {
             if let Some(link) = world.links.get(&id) {
                 world.holders.insert(id, Holder { name: link.name.clone(), is_link: true });
-            } else if let Some(user) = self.session.find_user(&id.to_string()).await? {
-                world.holders.insert(id, Holder { name: user.name, is_link: false });
+            } else if world.link_name(id).is_none() {
+                // A user whom a restore has removed can register again, and then has the views in the header.
+                let user = self.session.find_user(&id.to_string()).await?;
+                let name = user.map_or_else(|| id.to_string(), |user| user.name);
+                world.holders.insert(id, Holder { name, is_link: false });
             }
         }
         Ok(world)

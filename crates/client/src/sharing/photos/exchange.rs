@@ -9,7 +9,7 @@ use image_cloud_base::protocol::owner::{OwnerState, RecordPartBody, RecordWriteR
 use image_cloud_base::protocol::problem_details::ProblemCode;
 
 use super::Photos;
-use super::history::{Exchange, Line, Part, Upload, parse_lines};
+use super::history::{Exchange, Line, Merge, Part, Upload, parse_lines};
 use super::warning::RecordWarning;
 use crate::keystore::{CatalogEntry, damaged};
 use crate::sharing::SharingError;
@@ -44,7 +44,7 @@ impl Photos<'_> {
         stored?;
         // Closing adds lines.
         self.push().await?;
-        self.check_record_was_read()
+        self.take_unread()
     }
 
     /// Reads the lines that this computer lacks, and returns the fence. If a part cannot be read, giving is refused.
@@ -61,17 +61,27 @@ impl Photos<'_> {
     }
 
     async fn read_parts(&self, mut exchange: Exchange, state: OwnerState) -> Result<(), SharingError> {
+        let mut has_new_gap = false;
         for body in state.parts {
             let known = self.with_log(|log| log.history.part(body.file.hash).cloned());
             let unread = Part { file: body.file, is_inline: body.inline.is_some(), key: None, lines: Vec::new() };
+            let is_lost = state.lost.contains(&body.file.hash);
+            has_new_gap |= is_lost && known.is_none();
             let part = match known {
-                known if state.lost.contains(&body.file.hash) => Part { key: None, ..known.unwrap_or(unread) },
+                known if is_lost => Part { key: None, ..known.unwrap_or(unread) },
                 Some(known) => known,
                 None => self.read_part(unread, body.inline, &mut exchange.arrived).await?,
             };
             exchange.parts.push(part);
         }
-        self.merge(exchange)
+        self.merge(exchange)?;
+        // No computer may have that part any more, so only the first command stops.
+        if has_new_gap {
+            let why = "the cluster has lost a part of your record, which may hold revocations; hint: run `client images` \
+                       on the computer that you shared from, or repeat this command to go on without that part";
+            return Err(SharingError::Denied { why: why.to_owned(), cover: Ok(None) });
+        }
+        Ok(())
     }
 
     /// Decrypts a part, and adds its lines to `arrived`. A part that no key of this computer opens stays unread, as
@@ -102,7 +112,9 @@ impl Photos<'_> {
 
     /// Takes in what the cluster has. An empty exchange says that it has no record.
     pub(super) fn merge(&self, exchange: Exchange) -> Result<(), SharingError> {
-        let Some((exchange, repeated)) = self.with_log(|log| log.history.merge(exchange)) else { return Ok(()) };
+        let has_unlogged_copies = !exchange.arrived.is_empty() && !self.copies_that_the_log_lacks().is_empty();
+        let merge = self.with_log(|log| log.history.merge(exchange, has_unlogged_copies));
+        let Some(Merge { exchange, repeated }) = merge else { return Ok(()) };
         // The copies are saved first, because a line arrives only once.
         for copy in exchange.arrived.iter().flat_map(|line| &line.copies) {
             self.save_arrived_copy(copy)?;
@@ -138,7 +150,7 @@ impl Photos<'_> {
                     if error.problem_code() == Some(ProblemCode::Outdated) && attempts < MAX_PUSH_ATTEMPTS =>
                 {
                     self.pull().await?;
-                    self.check_record_was_read()?;
+                    self.take_unread()?;
                 }
                 result => return result,
             }

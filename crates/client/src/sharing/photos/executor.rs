@@ -9,7 +9,7 @@ use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::inbox::{InboxItem, InboxItemKind, InboxItemState};
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::rights::ImageRightsAction;
-use image_cloud_base::protocol::sharing_api::{ImageRightsActionResponse, OwnedImage};
+use image_cloud_base::protocol::sharing_api::{ClusterIdentityResponse, ImageRightsActionResponse, OwnedImage};
 use image_cloud_base::protocol::user::{UnixMillis, User};
 use image_cloud_image::ImageSizeLimits;
 use parking_lot::Mutex;
@@ -68,12 +68,13 @@ impl<'a> Photos<'a> {
         Ok(photos)
     }
 
-    /// Only exchanges the record, e.g. for a command that lists the owner's images.
+    /// Only exchanges the record, e.g. for a command that lists the owner's images. `about` must be recent.
     pub async fn catch_up(
         session: &'a UserSession,
+        about: &ClusterIdentityResponse,
         limits: &ImageSizeLimits,
     ) -> Result<Vec<RecordWarning>, SharingError> {
-        let photos = Photos::read_record(session, limits, session.about.version, session.about.now).await?;
+        let photos = Photos::read_record(session, limits, about.version, about.now).await?;
         photos.finish_giving().await;
         Ok(photos.take_warnings())
     }
@@ -162,7 +163,7 @@ impl<'a> Photos<'a> {
         state.unread = state.unread.take().or(error);
     }
 
-    pub(super) fn check_record_was_read(&self) -> Result<(), SharingError> {
+    pub(super) fn take_unread(&self) -> Result<(), SharingError> {
         self.state.lock().unread.take().map_or(Ok(()), Err)
     }
 
@@ -271,7 +272,7 @@ impl<'a> Photos<'a> {
     /// Fails if a record is damaged or unread, because it may hold a block. From now on, so does a failure to log.
     pub(in crate::sharing) fn start_giving(&self) -> Result<(), SharingError> {
         self.state.lock().is_giving = true;
-        self.check_record_was_read()?;
+        self.take_unread()?;
         self.take_damage().map_or(Ok(()), |error| Err(error.into()))
     }
 
@@ -281,7 +282,13 @@ impl<'a> Photos<'a> {
                 self.with_fence(|fence, _, _| fence.own_blocks.push(block.clone()));
             }
         }
-        let result = self.state.lock().log.append(entries);
+        let lifts: Vec<Entry> = entries.iter().filter(|entry| matches!(entry, Entry::Lift(_))).cloned().collect();
+        let mut result = self.with_log(|log| log.append(entries));
+        if !lifts.is_empty() {
+            // Appending has read what other commands wrote meanwhile.
+            let repeated = self.with_fence(|fence, record, _| fence.blocks_to_repeat(record, &lifts));
+            result = result.and(self.with_log(|log| log.append(repeated.unwrap_or_default())));
+        }
         if self.state.lock().is_giving {
             return Ok(result?);
         }

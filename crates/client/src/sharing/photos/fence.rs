@@ -3,12 +3,15 @@
 //! The cluster rejects every request that is older than the owner's latest revocation, whichever photo that concerned.
 //! A command that is still running then reads what was taken away, and repeats the requests that this leaves alone.
 
+use std::collections::BTreeMap;
+
 use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::problem_details::ProblemCode;
 
 use super::Photos;
 use super::blocks::{Bar, Blocks};
-use super::entry::{Block, Scope};
+use super::entry::{Block, Entry, Scope};
+use super::history::repeat_blocks;
 use super::record::Record;
 use super::world::{CopyState, World};
 use crate::api::ClientError;
@@ -30,19 +33,35 @@ impl Fence {
         Fence { first: value, latest: value, known_blocks: record.blocks.len(), own_blocks: Vec::new() }
     }
 
+    /// Returns the blocks that other commands have recorded since this one began, with their indexes.
+    fn new_blocks<'a>(&self, record: &'a Record) -> impl Iterator<Item = (usize, &'a Block)> {
+        let later = record.blocks.iter().enumerate().skip(self.known_blocks);
+        later.filter(|(_, block)| !block.is_inferred && !self.own_blocks.contains(block))
+    }
+
+    /// Returns the blocks to log again after `entries`, whose lifts must not free what was blocked after the command began.
+    pub fn blocks_to_repeat(&self, record: &Record, entries: &[Entry]) -> Vec<Entry> {
+        let unseen: Vec<Entry> = self.new_blocks(record).map(|(_, block)| Entry::Block(block.clone())).collect();
+        repeat_blocks(unseen.iter(), entries.iter())
+    }
+
     /// Whether another command has blocked the copy since this one began. Without a holder, the request concerns the
     /// copy's expiry.
     fn is_blocked(&self, record: &Record, world: &World, image: ImageId, holder: Option<UserId>) -> bool {
-        let is_news = |block: &Block| !block.is_inferred && !self.own_blocks.contains(block);
-        if !record.blocks[self.known_blocks..].iter().any(is_news) {
+        let new_blocks: BTreeMap<usize, &Block> = self.new_blocks(record).collect();
+        if new_blocks.is_empty() {
             return false;
         }
         let scopes = holder.and_then(|id| Some(world.holders.get(&id)?.scopes(id)));
-        let blocks = Blocks::new(record, scopes.unwrap_or_else(|| vec![Scope::Everyone]));
+        let mut scopes = scopes.unwrap_or_else(|| vec![Scope::Everyone]);
+        scopes.extend(
+            new_blocks.values().map(|block| block.scope.clone()).filter(|scope| matches!(scope, Scope::Album(_))),
+        );
+        let blocks = Blocks::new(record, scopes);
         // An expiry in the future leaves a holder's views alone.
         let applies = |bar: &Bar| holder.is_none() || bar.has_started(world.now);
         let bars = blocks.bars(record, &world.catalog.contents(image));
-        bars.iter().any(|bar| bar.block >= self.known_blocks && is_news(&record.blocks[bar.block]) && applies(bar))
+        bars.iter().any(|bar| new_blocks.contains_key(&bar.block) && applies(bar))
     }
 }
 
@@ -106,7 +125,7 @@ impl Photos<'_> {
 
     async fn renew_fence(&self) -> Result<(), SharingError> {
         let latest = self.pull().await?;
-        self.check_record_was_read()?;
+        self.take_unread()?;
         self.with_log(|log| log.refresh())?;
         self.with_fence(|fence, _, _| fence.latest = latest);
         Ok(())

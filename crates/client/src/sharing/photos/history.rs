@@ -63,6 +63,12 @@ pub struct Exchange {
     pub to_enforce: BTreeSet<Contents>,
 }
 
+pub struct Merge {
+    pub exchange: Exchange,
+    /// The blocks to log after it.
+    pub repeated: Vec<Entry>,
+}
+
 /// The next write to the cluster.
 pub struct Upload {
     /// The cluster's last part, as far as this computer knows.
@@ -122,31 +128,42 @@ impl History {
         self.parts.extend(exchange.parts);
     }
 
-    /// Completes an exchange whose `arrived` has all lines of its parts. Also returns the blocks to log after it. Returns
-    /// `None` if it holds no news.
-    pub fn merge(&self, mut exchange: Exchange) -> Option<(Exchange, Vec<Entry>)> {
-        let mut keep = self.count_through(exchange.after).unwrap_or(self.parts.len());
-        let unchanged = exchange.parts.iter().zip(&self.parts[keep..]).take_while(|(new, old)| new == old).count();
-        if let Some(last_unchanged) = exchange.parts.drain(..unchanged).next_back() {
-            exchange.after = Some(last_unchanged.file.hash);
-            keep += unchanged;
-        }
+    /// Completes an exchange whose `arrived` has all lines of its parts. Returns `None` if it holds no news.
+    /// `has_unlogged_copies` says that the catalog has copies which no line describes yet.
+    pub fn merge(&self, exchange: Exchange, has_unlogged_copies: bool) -> Option<Merge> {
+        let (keep, mut exchange) = self.without_known(exchange);
         if exchange.parts.is_empty() && keep == self.parts.len() {
             return None;
         }
-        exchange.arrived.retain(|line| !self.positions.contains_key(&line.id));
-
-        let pending = self.pending_after(keep, &exchange.parts);
-        let pending: Vec<&Line> = pending.iter().filter_map(|id| self.line(*id)).collect();
-        let arrived: Vec<&Line> = exchange.arrived.iter().collect();
+        let pending = self.lines_of(self.pending_after(keep, &exchange.parts));
         let was_pending: BTreeSet<&RequestId> = self.pending.iter().collect();
         let lost: Vec<&Line> = pending.iter().copied().filter(|line| !was_pending.contains(&line.id)).collect();
-        let is_concurrent = !pending.is_empty() && !arrived.is_empty();
-        let in_doubt = if is_concurrent { [&pending[..], &arrived].concat() } else { lost };
-        let to_enforce =
-            blocks(&in_doubt).flat_map(|block| block.contents.iter().chain(&block.related)).cloned().collect();
-        let repeated = repeat_blocks(&arrived, &pending);
-        Some((Exchange { to_enforce, ..exchange }, repeated))
+        let arrived: Vec<&Line> = exchange.arrived.iter().collect();
+
+        let is_concurrent = !arrived.is_empty() && (has_unlogged_copies || !pending.is_empty());
+        let to_enforce = if is_concurrent { in_doubt(&[&pending[..], &arrived].concat()) } else { blocked(&lost) };
+        let mut repeated = repeat_blocks(entries(&arrived), entries(&pending));
+        repeated.extend(repeat_blocks(entries(&self.overtaking(keep, &lost)), entries(&lost)));
+        exchange.to_enforce = to_enforce;
+        Some(Merge { exchange, repeated })
+    }
+
+    /// Drops the parts and lines that this computer has. Also returns the number of its parts that stay.
+    fn without_known(&self, mut exchange: Exchange) -> (usize, Exchange) {
+        let skipped = self.count_through(exchange.after).unwrap_or(self.parts.len());
+        let unchanged = exchange.parts.iter().zip(&self.parts[skipped..]).take_while(|(new, old)| new == old).count();
+        if let Some(last_unchanged) = exchange.parts.drain(..unchanged).next_back() {
+            exchange.after = Some(last_unchanged.file.hash);
+        }
+        exchange.arrived.retain(|line| !self.positions.contains_key(&line.id));
+        (skipped + unchanged, exchange)
+    }
+
+    /// Returns the lines that followed all the lost ones, and now precede them. A lost blob leaves such a gap.
+    fn overtaking(&self, keep: usize, lost: &[&Line]) -> Vec<&Line> {
+        let Some(last_lost) = lost.last() else { return Vec::new() };
+        let stored = self.parts[keep..].iter().flat_map(|part| &part.lines).copied();
+        self.lines_of(stored.skip_while(|id| *id != last_lost.id).skip(1))
     }
 
     /// Returns the write that stores the pending lines, and that replaces the parts which `key` does not open.
@@ -199,6 +216,10 @@ impl History {
         self.lines.get(*self.positions.get(&id)?)
     }
 
+    fn lines_of(&self, ids: impl IntoIterator<Item = RequestId>) -> Vec<&Line> {
+        ids.into_iter().filter_map(|id| self.line(id)).collect()
+    }
+
     /// Counts the parts up to and including `last`. Returns `None` if that part is unknown.
     fn count_through(&self, last: Option<FileHash>) -> Option<usize> {
         let Some(last) = last else { return Some(0) };
@@ -239,25 +260,51 @@ pub fn parse_lines(json: &[u8]) -> serde_json::Result<Vec<Line>> {
     serde_json::Deserializer::from_slice(json).into_iter().collect()
 }
 
+fn entries<'a>(lines: &[&'a Line]) -> impl Iterator<Item = &'a Entry> {
+    lines.iter().flat_map(|line| &line.entries)
+}
+
 /// Returns the blocks that the owner asked for.
-fn blocks<'a>(lines: &[&'a Line]) -> impl Iterator<Item = &'a Block> {
-    lines.iter().flat_map(|line| &line.entries).filter_map(|entry| match entry {
+fn blocks<'a>(entries: impl Iterator<Item = &'a Entry>) -> impl Iterator<Item = &'a Block> {
+    entries.filter_map(|entry| match entry {
         Entry::Block(block) if !block.is_inferred => Some(block),
         _ => None,
     })
 }
 
-/// A pending lift would follow the blocks that have just arrived, and free what its writer never saw blocked. Returns
-/// those blocks again, as far as they list the lifted contents.
-fn repeat_blocks(arrived: &[&Line], pending: &[&Line]) -> Vec<Entry> {
+fn blocked(lines: &[&Line]) -> BTreeSet<Contents> {
+    blocks(entries(lines)).flat_map(|block| block.contents.iter().chain(&block.related)).cloned().collect()
+}
+
+/// Returns what concurrent lines have blocked. If there is any, adds what they have given, which may be related to it.
+fn in_doubt(lines: &[&Line]) -> BTreeSet<Contents> {
+    let mut contents = blocked(lines);
+    if contents.is_empty() {
+        return contents;
+    }
+    contents.extend(lines.iter().flat_map(|line| &line.copies).map(CatalogEntry::contents));
+    for entry in entries(lines) {
+        if let Entry::Gave(gave) = entry {
+            contents.insert(gave.contents.clone());
+        }
+    }
+    contents
+}
+
+/// A lift frees its contents from all earlier blocks, even from those that its writer never saw. Returns the blocks among
+/// `unseen` again, as far as they list the contents that `later` lifts.
+pub fn repeat_blocks<'a>(
+    unseen: impl Iterator<Item = &'a Entry>,
+    later: impl Iterator<Item = &'a Entry>,
+) -> Vec<Entry> {
     let mut lifted: BTreeSet<(&Scope, &Contents)> = BTreeSet::new();
-    for entry in pending.iter().flat_map(|line| &line.entries) {
+    for entry in later {
         if let Entry::Lift(lift) = entry {
             lifted.insert((&lift.scope, &lift.contents));
         }
     }
     let mut repeated = Vec::new();
-    for block in blocks(arrived) {
+    for block in blocks(unseen) {
         let mut block = block.clone();
         block.contents.retain(|contents| lifted.contains(&(&block.scope, contents)));
         block.related.retain(|contents| lifted.contains(&(&block.scope, contents)));

@@ -1,12 +1,13 @@
 //! What an owner should know about their record, although the command has done its work.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
-use image_cloud_base::units::format::pluralize;
+const MAX_LISTED: usize = 10;
 
 pub enum RecordWarning {
-    /// Blocks were applied again. `example` is the name of one of the images.
-    ClosedAgain { images: usize, example: String },
+    /// Blocks were applied again, to the images with these names.
+    ClosedAgain { names: BTreeSet<String> },
     /// A command that took nothing away could not exchange the record.
     NotExchanged { reason: String },
 }
@@ -14,12 +15,17 @@ pub enum RecordWarning {
 impl fmt::Display for RecordWarning {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            RecordWarning::ClosedAgain { images, example } => write!(
-                formatter,
-                "took away access to {} again, such as {example}, because a restore or a concurrent command had undone \
-                 that",
-                pluralize(*images as u64, "image", "images")
-            ),
+            RecordWarning::ClosedAgain { names } => {
+                let mut listed = Vec::from_iter(names.iter().take(MAX_LISTED).map(String::as_str)).join(", ");
+                if names.len() > MAX_LISTED {
+                    listed += &format!(" and {} more", names.len() - MAX_LISTED);
+                }
+                write!(
+                    formatter,
+                    "took away access to {listed} again, because a restore or another computer had undone that; hint: \
+                     to give a photo back, run `client share IMAGE --to NAME=VIEWS --restore`"
+                )
+            }
             RecordWarning::NotExchanged { reason } => write!(
                 formatter,
                 "your computers may not see each other's latest shares until `client images` runs here without this \

@@ -89,7 +89,7 @@ pub enum ShareError {
     )]
     RecipientGone { user: String, album: String },
     /// Access was taken away, but the cluster's copy of the owner's record lacks that.
-    #[error("the access has ended, but your other computers cannot learn of it until you repeat this command: {0}")]
+    #[error("repeat this command later, because the cluster has not recorded it for your other computers: {0}")]
     RecordNotStored(SharingError),
 }
 

@@ -102,7 +102,9 @@ struct UnmergedCard {
 /// Lists the user's own images.
 pub async fn list_owned(gallery: Data<GalleryAppState>) -> JsonResult<Vec<OwnedImageCard>> {
     let session = &gallery.session;
-    for warning in Photos::catch_up(session, &gallery.limits).await.map_err(api_error)? {
+    // The cluster may have been upgraded or restored since the gallery started.
+    let about = session.cluster.identity().await.map_err(api_error)?;
+    for warning in Photos::catch_up(session, &about, &gallery.limits).await.map_err(api_error)? {
         log::warn!("{warning}");
     }
     let images = session.images(&gallery.limits).await.map_err(api_error)?;

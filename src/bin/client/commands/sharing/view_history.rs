@@ -214,7 +214,7 @@ fn format_quota(views: u64) -> String {
 
 pub async fn images(arguments: &ListImagesArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let session = arguments.user.open(target).await?;
-    Photos::catch_up(&session, &target.limits()).await?.into_iter().for_each(warn);
+    Photos::catch_up(&session, &session.about, &target.limits()).await?.into_iter().for_each(warn);
     let catalog = session.identity.readable_catalog_entries();
     let mut recipients = Recipients::new();
     let images = if let Some(name) = &arguments.to {

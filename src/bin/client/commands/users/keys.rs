@@ -182,7 +182,7 @@ async fn rotate(
     let mut session = user.open(target).await?;
     let keys = session.rotate_keys().await?;
     // This encrypts the record to the new keys, which are all that another computer gets.
-    let warnings = Photos::catch_up(&session, &target.limits())
+    let warnings = Photos::catch_up(&session, &session.about, &target.limits())
         .await
         .unwrap_or_else(|error| vec![RecordWarning::NotExchanged { reason: error.to_string() }]);
     let name = session.identity.name();

@@ -74,7 +74,7 @@ impl Owner {
             }
             exchange.parts.push(part);
         }
-        if let Some((exchange, repeated)) = history.merge(exchange) {
+        if let Some(Merge { exchange, repeated }) = history.merge(exchange, false) {
             self.computers[computer].apply(exchange);
             self.write(computer, repeated);
         }
@@ -194,4 +194,18 @@ fn upload_sends_only_new_lines_until_the_inline_parts_become_a_blob() {
     let stored_bytes: usize = owner.cluster.iter().map(|stored| stored.json.len()).sum();
     assert!(sent_bytes < 2 * stored_bytes);
     assert_eq!(owner.cluster.iter().filter(|stored| !stored.part.is_inline).count(), 4);
+}
+
+#[test]
+fn lift_in_a_lost_blob_does_not_free_a_later_block() {
+    let mut owner = Owner::new(0);
+    owner.write(0, vec![seen(1, 300 << 10), block(1), lift(1)]);
+    owner.push(0, false);
+    owner.write(0, vec![seen(1, 0), block(1)]);
+    owner.push(0, false);
+    owner.cluster[0].is_lost = true;
+    owner.pull(1);
+    owner.push(1, false);
+    owner.settle();
+    assert!(owner.computers.iter().all(|history| is_blocked(history, 1)));
 }

@@ -118,10 +118,10 @@ impl Planner<'_> {
     }
 
     fn forget_removals(&mut self, album: &AlbumRecord, scope: &Scope) {
-        let blocks = self.record.blocks.iter().filter(|block| block.scope == *scope);
-        let mut freed: BTreeSet<Contents> = blocks.flat_map(|block| block.contents.clone()).collect();
         let former = album.state.former_images.iter().chain(&album.state.removed_images);
-        freed.extend(former.map(|image| self.world.catalog.contents(*image)));
+        let mut freed: BTreeSet<Contents> = former.map(|image| self.world.catalog.contents(*image)).collect();
+        // The other blocks of this name come from an album on another computer.
+        freed.extend(self.record.versions_of(&self.record.photos_of(&freed)));
         for contents in freed {
             self.log(Entry::Lift(Lift { contents, scope: scope.clone(), to: Scope::Everyone, at: self.world.now }));
         }

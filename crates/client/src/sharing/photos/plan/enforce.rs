@@ -25,8 +25,7 @@ impl Planner<'_> {
         let mut has_unblocked_holder = false;
         for &holder in world.holders.keys().filter(|holder| world.permission((image, **holder)).is_active()) {
             let mut bars = self.bars(&self.scopes(holder), &world.catalog.contents(image));
-            // A photo that became related after the block was never meant to close.
-            bars.retain(|bar| !bar.is_inferred && (bar.is_listed || bar.related_to.is_none()));
+            bars.retain(|bar| !bar.is_inferred);
             let is_revoked = bars.iter().any(|bar| bar.scope != Scope::Everyone);
             let expiry = bars.iter().map(|bar| bar.from.unwrap_or(world.now)).min();
             if is_revoked || self.has_reopened((image, holder)) {
