@@ -56,6 +56,14 @@ async fn second_computer_lists_withholds_and_revokes_what_the_first_has_shared()
     assert_eq!(open_views(&fixture).await, [5]);
     fixture.run_expecting(5, "share @trip/a.png @trip/b.png --to bob=3 --user alice").await;
 
+    save(&fixture, "home/d.png", &test_png(5));
+    alice(&fixture, "album Home @home --to bob=1").await;
+    alice(&fixture, "keys rotate").await;
+    fs::remove_file(fixture.path("desktop.toml")).unwrap();
+    set_up(&fixture, "desktop").await;
+    let output = run_on(&fixture, "desktop", 0, "revoke --all bob").await;
+    assert!(output.contains("album Home is on another computer") && open_views(&fixture).await.is_empty(), "{output}");
+
     for entry in fs::read_dir(fixture.cluster.directory().join("data/node-1/raft/log")).unwrap() {
         let log = String::from_utf8_lossy(&fs::read(entry.unwrap().path()).unwrap()).into_owned();
         assert!(!log.contains("third.png") && !log.contains("Trip"), "nodes must not learn names");

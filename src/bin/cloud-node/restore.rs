@@ -135,7 +135,8 @@ pub fn restore(arguments: &RestoreBackupArguments) -> Result<String, NodeError> 
         }
         Ok(format!(
             "{summary}.\n{images_line}All changes since the backup are rolled back: spent views and revoked \
-             permissions are restored. Users who registered after the backup must register again with the same \
+             permissions are restored. Ask each owner to run `client images` on each of their computers, and to repair \
+             their albums. Users who registered after the backup must register again with the same \
              name.\n{REVIVED_TOKEN_NOTE}\n{}",
             recovery.next_commands(node, &addresses)
         ))

@@ -198,10 +198,11 @@ impl KeyStore {
         })
     }
 
-    /// Imports an exported key file.
+    /// Imports an exported key file. If the user has other keys here, as after a rotation on another computer, those are
+    /// kept as replaced keys.
     ///
     /// # Errors
-    /// Fails if the file contains no keys, or if keys already exist for that name.
+    /// Fails if the file contains no keys, if they are installed already, or if another user has that name here.
     pub fn import(&self, path: &Path) -> Result<UserIdentityFile, SecretsError> {
         let mut file = read_identity_file(path)?;
         if image_cloud_base::protocol::user::check_name(&file.name).is_err() {
@@ -209,10 +210,15 @@ impl KeyStore {
         }
         let directory = self.user_directory(file.cluster, &file.name)?;
         let _lock = directory.lock()?;
+        let connection_details = file.joined.take();
         if directory.has(IDENTITY_FILE) {
-            return Err(SecretsError::KeysExist { path: directory.path(IDENTITY_FILE) });
+            let existing = read_identity_file(&directory.path(IDENTITY_FILE))?;
+            if existing.user != file.user || existing == file {
+                return Err(SecretsError::KeysExist { path: directory.path(IDENTITY_FILE) });
+            }
+            keep_as_replaced(&directory, &existing)?;
         }
-        if let Some(connection_details) = file.joined.take() {
+        if let Some(connection_details) = connection_details {
             self.save_cluster(&connection_details)?;
         }
         directory.write(IDENTITY_FILE, &file.text())?;
@@ -381,9 +387,7 @@ impl UserIdentity {
         let encryption_key = pending_keys.public().agreement;
         let _lease_lock = leases.lock_and_reseal(&encryption_key)?;
 
-        // Retain the old keys, since existing data may be sealed to them. The file names sort chronologically.
-        let replaced_name = format!("{REPLACED_KEY_PREFIX}{:015}.toml", unix_millis());
-        self.directory.write(&replaced_name, &self.file.text())?;
+        keep_as_replaced(&self.directory, &self.file)?;
         self.directory.rename(ROTATING_FILE, IDENTITY_FILE)?;
         self.signer = UserRequestSigner::new(file.cluster, file.user, pending_keys);
         self.file = file;
@@ -391,6 +395,11 @@ impl UserIdentity {
         self.replaced = OnceLock::new();
         Ok(())
     }
+}
+
+/// Retains old keys, since existing data may be sealed to them. The file names sort chronologically.
+fn keep_as_replaced(directory: &SecretDirectory, keys: &UserIdentityFile) -> Result<(), SecretsError> {
+    directory.write(&format!("{REPLACED_KEY_PREFIX}{:015}.toml", unix_millis()), &keys.text())
 }
 
 /// Returns the name that earlier releases gave to a user's directory.

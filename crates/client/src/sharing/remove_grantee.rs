@@ -8,6 +8,7 @@ use super::ShareError;
 use super::albums::AlbumEdit;
 use super::names::fold_name;
 use super::photos::PermissionChanges;
+use super::photos::entry::Route;
 use super::photos::world::Holder;
 
 /// What `revoke --all` has ended, besides views.
@@ -16,6 +17,8 @@ pub struct RemovedGrantee {
     pub albums: Vec<String>,
     pub links: Vec<u64>,
     pub offers: u64,
+    /// The albums on the owner's other computers that still list the grantee.
+    pub albums_elsewhere: BTreeSet<String>,
 }
 
 impl PermissionChanges<'_> {
@@ -24,6 +27,16 @@ impl PermissionChanges<'_> {
         let (photos, session) = (&self.photos, self.photos.session);
         let (holders, albums) = photos.read(|_, world| (world.holders.clone(), world.albums.clone()));
         let mut removed = RemovedGrantee::default();
+        photos.read(|record, _| {
+            let gifts = record.gifts.iter().filter(|((_, holder), _)| holders.contains_key(holder));
+            for route in gifts.flat_map(|(_, gift)| gift.numbers.keys()) {
+                if let Route::Album(name) = route
+                    && !albums.iter().any(|local| local.album.name == *name)
+                {
+                    removed.albums_elsewhere.insert(name.clone());
+                }
+            }
+        });
         // The links and offers come first, because an album may be locked by a command that is giving.
         let links: Vec<_> = holders.keys().filter_map(|id| photos.link(*id)).collect();
         for link in &links {

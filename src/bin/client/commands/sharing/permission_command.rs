@@ -223,14 +223,21 @@ impl PermissionCommand<'_> {
         }
     }
 
-    fn removal_report(&self, RemovedGrantee { albums, links, offers }: &RemovedGrantee) -> Report {
+    fn removal_report(&self, RemovedGrantee { albums, links, offers, albums_elsewhere }: &RemovedGrantee) -> Report {
         let grantee = self.change.grantee().unwrap_or_default();
         let fields = json!({ "recipient": grantee, "albums": albums, "links": links, "offers": offers });
         let albums = pluralize(albums.len() as u64, "album", "albums");
         let links = pluralize(links.len() as u64, "share link", "share links");
         let offers = pluralize(*offers, "offer", "offers");
+        let describe_elsewhere = |album: &String| {
+            format!(
+                "album {album} is on another computer, and gives {grantee} the photos that you add to it; hint: run this \
+                 command there too"
+            )
+        };
         Report::new("recipient_removed", fields)
             .message(format!("removed {grantee} from {albums}, and withdrew {links} and {offers}"))
+            .warnings(albums_elsewhere.iter().map(describe_elsewhere))
     }
 }
 
