@@ -5,9 +5,10 @@ use std::path::Path;
 
 use anyhow::Result;
 use image_cloud_base::id::NodeId;
+use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::protocol::kv::StateHashResponse;
-use image_cloud_base::protocol::status::ElectedCoordinator;
+use image_cloud_base::protocol::status::{ElectedCoordinator, NodeStatus};
 use image_cloud_client::observe::{ClusterObserver, RaftLogComparison, RaftLogComparisonRow};
 
 use crate::cluster::replica_check::wait_for_convergence;
@@ -46,6 +47,9 @@ impl LessonCluster {
     pub async fn start(run_id: &str, logs: &Path, loads: &[f64]) -> Result<LessonCluster> {
         let mut nodes = ScriptedCluster::start(NODE_COUNT, loads, SEED, run_id, logs)?;
         let initial_coordinator = nodes.wait_until_ready().await?;
+        // A new cluster accepts no write before it has a version, which a partition would then keep from it.
+        let has_version = |status: &NodeStatus| status.level >= ClusterVersion::OLDEST;
+        nodes.wait_until(&all_nodes(), |statuses| statuses.iter().all(has_version).then_some(())).await?;
         Ok(LessonCluster { nodes, initial_coordinator })
     }
 
