@@ -189,7 +189,7 @@ async fn first_command_after_a_restore_closes_what_was_taken_away_since_the_back
 async fn large_record_is_stored_as_blobs_and_is_sent_again_if_they_are_lost() {
     let fixture = start().await;
     alice(&fixture, "encrypt @trip/a.png --to bob=3 -o @locked.png").await;
-    // One line with a long path stands in for thousands of photos.
+    // One line with a long path simulates thousands of photos.
     let log = key_file(&fixture, "alice", "photos.log");
     let seen = serde_json::json!({"seen": {"contents": "large", "place": {"path": "/x".repeat(150_000)}}});
     let line = serde_json::json!({"id": "0".repeat(32), "entries": [seen]});

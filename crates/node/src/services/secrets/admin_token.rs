@@ -96,7 +96,7 @@ impl AdminTokenStore {
         self.state.lock().is_following
     }
 
-    /// Starts to rank replacements and to save the history, for good.
+    /// Permanently enables ranking replacements and saving the history.
     pub fn start_following(&self) {
         let mut state = self.state.lock();
         state.is_following = true;

@@ -79,7 +79,7 @@ impl ClusterKeyStore {
         self.is_following.load(Ordering::Relaxed)
     }
 
-    /// Starts to exchange retirements, for good. Keys that are already retired stay retired only here.
+    /// Permanently enables the exchange of retirements. Keys that are already retired stay retired only here.
     pub fn start_following(&self) {
         self.is_following.store(true, Ordering::Relaxed);
         self.refresh();
