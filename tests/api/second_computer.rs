@@ -207,6 +207,14 @@ async fn large_record_is_stored_as_blobs_and_is_sent_again_if_they_are_lost() {
         status.unwrap().json::<Value>().await.unwrap()["lost"].as_u64().unwrap()
     };
     testkit::wait_for("the part is lost", async || (count_lost().await == 1).then_some(())).await;
+
+    // A listing finds the loss first, as in the gallery.
+    set_up(&fixture, "phone").await;
+    run_on(&fixture, "phone", 0, "images").await;
+    let refusal = run_on(&fixture, "phone", 5, "share @copy/second.png --to bob=9").await;
+    assert!(refusal.contains("lost a part of your record"), "{refusal}");
+    run_on(&fixture, "phone", 0, "share @copy/second.png --to bob=9").await;
+
     alice(&fixture, "images").await;
     set_up(&fixture, "tablet").await;
     run_on(&fixture, "tablet", 5, "share @copy/first.png --to bob=9").await;

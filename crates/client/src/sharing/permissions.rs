@@ -18,7 +18,7 @@ use crate::api::{ClientError, new_request_id};
 /// The maximum number of concurrent rights queries.
 pub(super) const MAX_CONCURRENT_QUERIES: usize = 16;
 
-/// A fenced request is rejected again only if yet another revocation has started meanwhile.
+/// A fenced request is rejected again only if yet another revocation has started meanwhile. The value is an estimate.
 pub(super) const MAX_FENCED_ATTEMPTS: usize = 16;
 
 type ActionResult = Result<ImageRightsActionResponse, ClientError>;

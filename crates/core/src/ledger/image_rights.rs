@@ -65,7 +65,7 @@ const AUDIT_ENTRY_BYTES: u64 = 384;
 pub(super) const MAX_BYTES_PER_OWNER: u64 = 64 << 20;
 
 /// How far commands that take access away may exceed [`MAX_BYTES_PER_OWNER`]. An image that nobody has opened needs a
-/// record to be revoked, and could otherwise be opened once space is freed.
+/// record to be revoked, and could otherwise be opened once space is freed. The value is an estimate.
 const TAKING_AWAY_RESERVE_BYTES: u64 = 64 << 20;
 
 /// Maximum number of lease returns per user and image. A returned lease costs no views but adds two audit entries, so

@@ -177,3 +177,16 @@ pub enum Scope {
     /// The photo was removed from this album.
     Album(String),
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_name_is_found_in_a_path_from_any_system() {
+        let name = |path: &str| Place::Path(path.to_owned()).file_name();
+        assert_eq!(name(r"\\?\C:\trip\a.jpg"), "a.jpg");
+        assert_eq!(name("/trip/a.jpg"), "a.jpg");
+        assert_eq!(name(r"/trip/a\b.jpg"), r"a\b.jpg");
+    }
+}

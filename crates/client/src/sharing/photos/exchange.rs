@@ -14,7 +14,7 @@ use super::warning::RecordWarning;
 use crate::keystore::{CatalogEntry, damaged};
 use crate::sharing::SharingError;
 
-/// A write fails only if another command has just succeeded with its own.
+/// A write fails only if another command has just succeeded with its own. The value is an estimate.
 const MAX_PUSH_ATTEMPTS: usize = 32;
 
 /// Bounds the size of a line, at about 400 KiB.
@@ -44,7 +44,7 @@ impl Photos<'_> {
         stored?;
         // Closing adds lines.
         self.push().await?;
-        self.take_unread()
+        self.take_exchange_error()
     }
 
     /// Reads the lines that this computer lacks, and returns the fence. If a part cannot be read, giving is refused.
@@ -55,18 +55,17 @@ impl Photos<'_> {
         if self.session.about.keeps_pictures {
             let after = after.filter(|_| state.skipped > 0);
             let result = self.read_parts(Exchange { after, ..Exchange::default() }, state).await;
-            self.note_unread(result.err());
+            self.note_exchange_error(result.err());
         }
         Ok(fence)
     }
 
     async fn read_parts(&self, mut exchange: Exchange, state: OwnerState) -> Result<(), SharingError> {
-        let mut has_new_gap = false;
         for body in state.parts {
             let known = self.with_log(|log| log.history.part(body.file.hash).cloned());
             let unread = Part { file: body.file, is_inline: body.inline.is_some(), key: None, lines: Vec::new() };
             let is_lost = state.lost.contains(&body.file.hash);
-            has_new_gap |= is_lost && known.is_none();
+            exchange.has_gap |= is_lost && known.is_none();
             let part = match known {
                 known if is_lost => Part { key: None, ..known.unwrap_or(unread) },
                 Some(known) => known,
@@ -74,14 +73,18 @@ impl Photos<'_> {
             };
             exchange.parts.push(part);
         }
+        let has_gap = exchange.has_gap;
         self.merge(exchange)?;
-        // No computer may have that part any more, so only the first command stops.
-        if has_new_gap {
-            let why = "the cluster has lost a part of your record, which may hold revocations; hint: run `client images` \
-                       on the computer that you shared from, or repeat this command to go on without that part";
-            return Err(SharingError::Denied { why: why.to_owned(), cover: Ok(None) });
+        if has_gap { Err(gap_error()) } else { Ok(()) }
+    }
+
+    /// Fails once per gap. No computer may have the lost part any more, so the owner must be able to go on without it.
+    pub(super) fn report_gap(&self) -> Result<(), SharingError> {
+        if !self.with_log(|log| log.history.has_unreported_gap) {
+            return Ok(());
         }
-        Ok(())
+        self.with_log(|log| log.append_gap_reported())?;
+        Err(gap_error())
     }
 
     /// Decrypts a part, and adds its lines to `arrived`. A part that no key of this computer opens stays unread, as
@@ -150,7 +153,7 @@ impl Photos<'_> {
                     if error.problem_code() == Some(ProblemCode::Outdated) && attempts < MAX_PUSH_ATTEMPTS =>
                 {
                     self.pull().await?;
-                    self.take_unread()?;
+                    self.take_exchange_error()?;
                 }
                 result => return result,
             }
@@ -196,4 +199,10 @@ impl Photos<'_> {
     fn binding(&self) -> HpkeBinding {
         HpkeBinding::OwnerRecord { cluster: self.session.about.cluster_id, user: self.session.identity.user() }
     }
+}
+
+fn gap_error() -> SharingError {
+    let why = "the cluster has lost a part of your record, which may hold revocations; hint: run `client images` on the \
+               computer that you shared from, or share again to go on without that part";
+    SharingError::Denied { why: why.to_owned(), cover: Ok(None) }
 }

@@ -52,7 +52,7 @@ struct State {
     /// `None` before cluster version 14.
     fence: Option<Fence>,
     /// Why the command may lack what another computer has taken away.
-    unread: Option<SharingError>,
+    exchange_error: Option<SharingError>,
     warnings: Vec<RecordWarning>,
 }
 
@@ -63,7 +63,7 @@ impl<'a> Photos<'a> {
         let photos = Photos::read_record(session, limits, cluster.version, cluster.now).await?;
         // A block that cannot be applied must not prevent another revocation.
         let enforced = photos.enforce().await;
-        photos.note_unread(enforced.err());
+        photos.note_exchange_error(enforced.err());
         photos.load_links().await?;
         Ok(photos)
     }
@@ -102,7 +102,7 @@ impl<'a> Photos<'a> {
             is_giving: false,
             is_taking_away: false,
             fence: None,
-            unread: None,
+            exchange_error: None,
             warnings: Vec::new(),
         });
         let photos =
@@ -158,13 +158,13 @@ impl<'a> Photos<'a> {
         self.state.lock().is_taking_away = true;
     }
 
-    pub(super) fn note_unread(&self, error: Option<SharingError>) {
+    pub(super) fn note_exchange_error(&self, error: Option<SharingError>) {
         let mut state = self.state.lock();
-        state.unread = state.unread.take().or(error);
+        state.exchange_error = state.exchange_error.take().or(error);
     }
 
-    pub(super) fn take_unread(&self) -> Result<(), SharingError> {
-        self.state.lock().unread.take().map_or(Ok(()), Err)
+    pub(super) fn take_exchange_error(&self) -> Result<(), SharingError> {
+        self.state.lock().exchange_error.take().map_or(Ok(()), Err)
     }
 
     pub(super) fn copies_that_the_log_lacks(&self) -> Vec<CatalogEntry> {
@@ -272,7 +272,8 @@ impl<'a> Photos<'a> {
     /// Fails if a record is damaged or unread, because it may hold a block. From now on, so does a failure to log.
     pub(in crate::sharing) fn start_giving(&self) -> Result<(), SharingError> {
         self.state.lock().is_giving = true;
-        self.take_unread()?;
+        self.report_gap()?;
+        self.take_exchange_error()?;
         self.take_damage().map_or(Ok(()), |error| Err(error.into()))
     }
 

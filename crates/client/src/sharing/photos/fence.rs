@@ -76,7 +76,7 @@ impl Photos<'_> {
         // `finish` tries again, and reports a failure.
         let _ = self.push().await;
         if let Err(error) = self.session.cluster.raise_fence(self.session.signer()).await {
-            self.note_unread(Some(error.into()));
+            self.note_exchange_error(Some(error.into()));
             return;
         }
         self.with_fence(|fence, _, _| {
@@ -125,7 +125,7 @@ impl Photos<'_> {
 
     async fn renew_fence(&self) -> Result<(), SharingError> {
         let latest = self.pull().await?;
-        self.take_unread()?;
+        self.take_exchange_error()?;
         self.with_log(|log| log.refresh())?;
         self.with_fence(|fence, _, _| fence.latest = latest);
         Ok(())

@@ -25,7 +25,7 @@ use super::record::Record;
 use crate::keystore::CatalogEntry;
 
 /// How much of the ledger the inline parts may use before they are moved into blobs. An inline part needs no upload, so
-/// most commands store their lines with one request.
+/// most commands store their lines with one request. The value is an estimate: a quarter of the ledger's limit.
 const MAX_INLINE_BYTES: u64 = 256 << 10;
 
 /// A blob ends with the line that reaches this size. An owner whose storage quota is used up can still upload 1 MiB.
@@ -61,6 +61,9 @@ pub struct Exchange {
     /// Their lines, as far as this computer lacked them.
     pub arrived: Vec<Line>,
     pub to_enforce: BTreeSet<Contents>,
+    /// Whether the cluster has lost a part that this computer never read.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_gap: bool,
 }
 
 pub struct Merge {
@@ -99,6 +102,8 @@ pub struct History {
     copies: BTreeMap<ImageId, bool>,
     /// The contents whose blocks must be applied again.
     pub to_enforce: BTreeSet<Contents>,
+    /// Whether there is a gap that has not yet stopped a command that gives.
+    pub has_unreported_gap: bool,
 }
 
 impl History {
@@ -121,6 +126,7 @@ impl History {
             self.add(line);
         }
         self.to_enforce.extend(exchange.to_enforce);
+        self.has_unreported_gap |= exchange.has_gap;
         // Another command may have replaced that part meanwhile. The next exchange then lists these parts again.
         let Some(keep) = self.count_through(exchange.after) else { return };
         self.pending = self.pending_after(keep, &exchange.parts);

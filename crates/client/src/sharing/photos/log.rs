@@ -34,11 +34,20 @@ struct FileLine {
     /// The contents whose blocks were applied again.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     enforced: BTreeSet<Contents>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_gap_reported: bool,
 }
 
 impl FileLine {
     fn new(entries: Vec<Entry>) -> FileLine {
-        FileLine { id: new_request_id(), entries, copies: Vec::new(), exchange: None, enforced: BTreeSet::new() }
+        FileLine {
+            id: new_request_id(),
+            entries,
+            copies: Vec::new(),
+            exchange: None,
+            enforced: BTreeSet::new(),
+            is_gap_reported: false,
+        }
     }
 }
 
@@ -117,6 +126,10 @@ impl PhotoLog {
         self.append_line(FileLine { enforced, ..FileLine::new(Vec::new()) })
     }
 
+    pub fn append_gap_reported(&mut self) -> Result<(), SecretsError> {
+        self.append_line(FileLine { is_gap_reported: true, ..FileLine::new(Vec::new()) })
+    }
+
     fn append_line(&mut self, line: FileLine) -> Result<(), SecretsError> {
         let result = self.with_lock(|log, file| {
             let read_result = log.read_new_lines(file);
@@ -128,7 +141,10 @@ impl PhotoLog {
         result
     }
 
-    fn add_to_history(&mut self, FileLine { id, entries, copies, exchange, enforced }: FileLine) {
+    fn add_to_history(&mut self, FileLine { id, entries, copies, exchange, enforced, is_gap_reported }: FileLine) {
+        if is_gap_reported {
+            self.history.has_unreported_gap = false;
+        }
         if let Some(exchange) = exchange {
             self.history.apply(exchange);
         }

@@ -23,7 +23,7 @@ impl fmt::Display for RecordWarning {
                 write!(
                     formatter,
                     "took away access to {listed} again, because a restore or another computer had undone that; hint: \
-                     to give a photo back, run `client share IMAGE --to NAME=VIEWS --restore`"
+                     to give a photo back, share it with --restore"
                 )
             }
             RecordWarning::NotExchanged { reason } => write!(

@@ -147,7 +147,9 @@ impl EncryptCommand {
         };
         let result = self.encrypt(Sealer::Owned(terms), &session.cluster, add_permission_fields).await;
         photos.finish_giving().await;
-        photos.take_warnings().into_iter().for_each(warn);
+        for warning in photos.take_warnings() {
+            warn(warning);
+        }
         result
     }
 

@@ -178,7 +178,9 @@ pub async fn approve(
     respond_to_each(&numbers, &batch, common.output, approve_one).await;
     let photos = photos.into_inner();
     photos.finish_giving().await;
-    photos.take_warnings().into_iter().for_each(warn);
+    for warning in photos.take_warnings() {
+        warn(warning);
+    }
 
     let (withheld_numbers, images): (Vec<u64>, Vec<WithheldImage>) = withheld.into_inner().into_iter().unzip();
     let undo = |image: &WithheldImage| {

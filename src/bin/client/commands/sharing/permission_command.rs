@@ -94,7 +94,9 @@ impl PermissionCommand<'_> {
         if let Err(error) = changes.photos.finish().await {
             batch.runner.defer_error(ShareError::RecordNotStored(error).into());
         }
-        changes.photos.take_warnings().into_iter().for_each(warn);
+        for warning in changes.photos.take_warnings() {
+            warn(warning);
+        }
         if let Some(error) = changes.photos.take_damage() {
             let error = CommandError::from(error)
                 .with_hints("; hint: then repeat this command, so that it is complete and remembered");

@@ -214,7 +214,9 @@ fn format_quota(views: u64) -> String {
 
 pub async fn images(arguments: &ListImagesArguments, target: &ClusterConnectionArguments) -> Result<(), CommandError> {
     let session = arguments.user.open(target).await?;
-    Photos::catch_up(&session, &session.about, &target.limits()).await?.into_iter().for_each(warn);
+    for warning in Photos::catch_up(&session, &session.about, &target.limits()).await? {
+        warn(warning);
+    }
     let catalog = session.identity.readable_catalog_entries();
     let mut recipients = Recipients::new();
     let images = if let Some(name) = &arguments.to {
