@@ -7,8 +7,10 @@
 //! | Encrypt or label an image on the cluster | [`Cluster::run`], [`Job`] |
 //! | Read and write keys | [`Cluster::get_key`], [`Cluster::write`] |
 //! | Follow elections and node states | [`ClusterObserver`] |
-//! | Share images with view quotas | [`register`], [`UserSession::share`], [`fetch`] |
+//! | Act as a user | [`UserSession::connect`], or [`register`] for a new one |
+//! | Share images with view quotas | [`UserSession::share`], [`fetch`] |
 //! | Edit an album | [`UserSession::edit_album`] |
+//! | See what someone can open, and take it away | [`UserSession::open_photos`], [`UserSession::revoke`], [`UserSession::revoke_all`] |
 //! | Encrypt and decrypt without a cluster | [`encrypt_image`], [`decrypt_image`] |
 //!
 //! # Example
@@ -28,7 +30,8 @@
 //! ```no_run
 //! use image_cloud::{ImageSource, ShareRequest, UserSession};
 //!
-//! # async fn share(session: &UserSession) -> Result<(), Box<dyn std::error::Error>> {
+//! # async fn share() -> Result<(), Box<dyn std::error::Error>> {
+//! let session = UserSession::connect("alice").await?;
 //! let mut request = ShareRequest::default();
 //! request.to = vec![("bob".to_owned(), 3)];
 //! request.links = vec!["Grandma=3".parse()?];
@@ -44,6 +47,13 @@
 //! }
 //! # Ok(())
 //! # }
+//! ```
+//!
+//! After `client register alice` and `client register bob`, `cargo run --example album -- alice bob trip trip/rain.jpg`
+//! shares an album and revokes one of its photos:
+//!
+//! ```no_run
+#![doc = include_str!("../examples/album.rs")]
 //! ```
 //!
 //! # Stability
@@ -87,15 +97,17 @@ pub use image_cloud_client::observe::{ClusterObserver, ClusterOverview, ClusterP
 // Sharing.
 pub use image_cloud_base::config::secrets::{Passphrase, SecretsError};
 pub use image_cloud_base::id::{ImageId, UserId};
+pub use image_cloud_client::connect::ConnectError;
 pub use image_cloud_client::keystore::{KeyStore, PassphrasePrompt, ViewLeaseError};
 pub use image_cloud_client::p2p::{DownloadProgressFn, IncomingOffer, P2pHttpClients, P2pTransferError, fetch};
 pub use image_cloud_client::sharing::albums::AlbumEdit;
 pub use image_cloud_client::sharing::output_file::{OutputDestination, OutputWriteError, OverwritePolicy};
 pub use image_cloud_client::sharing::photos::{WithheldImage, WithheldReason};
 pub use image_cloud_client::sharing::{
-    AlbumRemoval, ClusterStorage, ImageSource, LinkChange, LinkRecipient, OpenedImage, RegistrationOptions,
-    SealedImageFile, SentOffer, ShareError, ShareEvent, ShareEventFn, ShareFailure, ShareLinkOptions, ShareOptions,
-    ShareOutcome, ShareRequest, ShareWarning, SharedImage, SharedLink, SharingError, UserSession, register,
+    AlbumRemoval, ClosedPhoto, ClusterStorage, ImageSource, LinkChange, LinkRecipient, OpenPhoto, OpenedImage,
+    RegistrationOptions, RevokeOutcome, SealedImageFile, SentOffer, ShareError, ShareEvent, ShareEventFn, ShareFailure,
+    ShareLinkOptions, ShareOptions, ShareOutcome, ShareRequest, ShareWarning, SharedImage, SharedLink, SharingError,
+    UserSession, register,
 };
 
 // Local image processing.

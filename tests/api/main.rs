@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "tests and their helpers report failures by panicking")]
 
+mod access;
 mod albums;
 mod authentication;
 mod backup;

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use image_cloud_client::sharing::batch::{BatchInputs, Scan, ScanOptions, Wanted};
 use image_cloud_client::sharing::photos::{PermissionChange, PermissionChanges};
 use image_cloud_image::ImageSizeLimits;
-use serde_json::Value;
+use serde_json::{Value, json};
 use testkit::files::with_forward_slashes;
 use testkit::local_pages::PageServerProcess;
 use testkit::share_link::{ShareLinkClient, remaining_views};
@@ -228,16 +228,14 @@ async fn gallery_closes_every_version_and_withholds_an_upload() {
     let first: Value = gallery.post("lock?name=cat.png&to=bob=2", test_png(5)).await.json().await.unwrap();
     gallery.post("lock?name=cat.png&to=bob=3", test_png(6)).await;
     let bob = testkit::p2p::open_session(&fixture, "bob").await.identity.user();
-    let image_and_bob = format!("image={}&reader={bob}", first["image"].as_str().unwrap());
-    let note = gallery.post(&format!("take-back?{image_and_bob}"), Vec::new()).await.text().await.unwrap();
-    assert!(note.contains("Also closed") && open_views(&fixture).await.is_empty(), "{note}");
+    let images = json!([first["image"]]);
+    assert_eq!(gallery.post_json("related", images.clone()).await.as_array().unwrap().len(), 1);
+    gallery.post_json("revoke", json!({"name": "bob", "images": images})).await;
+    assert_eq!(open_views(&fixture).await, [0; 0]);
 
-    let (address, code) = gallery.address.split_once('#').unwrap();
-    let upload =
-        testkit::http::client().post(format!("{address}api/lock?name=cat.png&to=bob=2")).header("x-code", code);
-    let refusal = upload.header("origin", address.trim_end_matches('/')).body(test_png(7)).send().await.unwrap();
-    assert!(refusal.text().await.unwrap().contains("withheld cat.png from bob"));
-    gallery.post(&format!("give?{image_and_bob}"), Vec::new()).await;
+    let report: Value = gallery.post("lock?name=cat.png&to=bob=2", test_png(7)).await.json().await.unwrap();
+    assert_eq!(report["withheld"], json!([{"name": "cat.png", "recipient": "bob", "reason": "revoked"}]));
+    gallery.post_json("give", json!({"holder": bob, "images": images})).await;
     assert_eq!(open_views(&fixture).await, [1]);
 }
 

@@ -132,9 +132,10 @@ async fn sharing_sends_no_plaintext_to_the_cluster() {
     let gallery = PageServerProcess::start(fixture.cluster.client_command(&serve_args)).await;
     gallery.post("lock?name=dropped.png&to=bob=1&preview=sharp", test_png(20)).await;
     assert!(!recorder.saw_image(UPLOAD_REQUEST), "gallery upload");
-    let rendition_id: u64 = gallery.post("copy?name=linked.png", test_png(21)).await.json().await.unwrap();
-    let link = json!({"copies": [rendition_id], "name": "Grandma", "views": 1, "days": 1});
-    gallery.post("link", link.to_string().into()).await;
+    let added: serde_json::Value = gallery.post("lock?name=linked.png&to=", test_png(21)).await.json().await.unwrap();
+    let link = json!({"name": "Grandma", "views": 1, "days": 1});
+    let report = gallery.post_json("share", json!({"images": [added["image"]], "link": link})).await;
+    assert_eq!(report["links"][0]["photos"], 1, "{report}");
     assert!(!recorder.saw_image(UPLOAD_REQUEST), "gallery link");
 
     // The documented exception, which also shows that the recorder detects plaintext.

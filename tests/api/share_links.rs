@@ -5,10 +5,9 @@ use std::fs;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use futures::future::join_all;
-use image_cloud_base::identity::{BlobKey, ShareLinkSecret};
+use image_cloud_base::identity::BlobKey;
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use serde_json::Value;
-use testkit::local_pages::PageServerProcess;
 use testkit::share_link::{ShareLinkClient, remaining_views};
 use testkit::{SharingFixture, test_png};
 
@@ -104,32 +103,6 @@ async fn image_removed_from_album_stays_removed_from_link() {
 
     fixture.run_ok("album Trip @a-secret.png --restore --user alice").await;
     assert_eq!(remaining_views(&link.status().await.unwrap()).iter().sum::<u64>(), 10, "an image can be added again");
-}
-
-/// A gallery page that was loaded earlier still offers to revoke an image that has since left the link.
-#[tokio::test(flavor = "multi_thread")]
-async fn gallery_closes_link_only_for_its_last_image() {
-    let fixture = SharingFixture::start(&["alice"]).await;
-    fs::write(fixture.path("removed.png"), test_png(1)).unwrap();
-    let url = fixture.run_client("album Trip @photo.png @removed.png --link Grandma=3 --user alice").await.1;
-    let link = ShareLinkClient::new(&fixture, &url);
-    let link_id = ShareLinkSecret::parse(url.trim().split_once('#').unwrap().1).unwrap().id();
-    let images_before = link.status().await.unwrap().left;
-    fixture.run_ok("album Trip --remove removed.png --user alice").await;
-    let images_after = link.status().await.unwrap().left;
-    let removed = images_before.keys().find(|image| !images_after.contains_key(image)).unwrap();
-    let remaining = images_after.keys().next().unwrap();
-
-    let serve = fixture.cluster.client_command(&fixture.expand_args("serve --user alice --page-port 0 --pictures @"));
-    let gallery = PageServerProcess::start(serve).await;
-    let (address, code) = gallery.address.split_once('#').unwrap();
-    let request = testkit::http::client().get(format!("{address}api/own")).header("x-code", code);
-    let cards = request.send().await.unwrap().text().await.unwrap();
-    assert!(cards.contains(&remaining.to_string()) && !cards.contains(&removed.to_string()), "{cards}");
-    gallery.post(&format!("take-back?image={removed}&reader={link_id}"), Vec::new()).await;
-    assert_eq!(remaining_views(&link.status().await.unwrap()), [3]);
-    gallery.post(&format!("take-back?image={remaining}&reader={link_id}"), Vec::new()).await;
-    assert_eq!(link.status().await.unwrap_err().code, ProblemCode::NotFound);
 }
 
 #[tokio::test(flavor = "multi_thread")]

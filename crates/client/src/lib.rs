@@ -21,6 +21,7 @@
 extern crate image_cloud_base;
 
 pub mod api;
+pub mod connect;
 pub mod jobs;
 pub mod joining;
 pub mod keystore;

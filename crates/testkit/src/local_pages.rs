@@ -1,6 +1,7 @@
 //! Helpers for calling the local web UIs (`client serve`, `client dashboard`) as a script or another local account
 //! would.
 
+use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -27,6 +28,16 @@ impl PageServerProcess {
         let response = request.header("content-type", "application/json").body(body).send().await.unwrap();
         assert!(response.status().is_success(), "{path}: {}", response.text().await.unwrap());
         response
+    }
+
+    pub async fn post_json(&self, path: &str, body: Value) -> Value {
+        self.post(path, body.to_string().into()).await.json().await.unwrap()
+    }
+
+    pub async fn get(&self, path: &str) -> Value {
+        let (address, code) = self.address.split_once('#').unwrap();
+        let request = crate::http::client().get(format!("{address}api/{path}")).header("x-code", code);
+        request.send().await.unwrap().error_for_status().unwrap().json().await.unwrap()
     }
 }
 

@@ -6,6 +6,7 @@ use std::fs;
 use futures::join;
 use serde_json::{Value, json};
 use testkit::local_pages::PageServerProcess;
+use testkit::share_link::ShareLinkClient;
 use testkit::{SharingFixture, test_png, wait_for};
 use thirtyfour::prelude::*;
 
@@ -34,18 +35,18 @@ async fn gallery_never_spends_unconfirmed_views_or_loses_views() {
 }
 
 /// Serves a user's gallery for a subdirectory of the fixture.
-async fn serve_gallery(fixture: &SharingFixture, user: &str, directory: &str) -> PageServerProcess {
+pub(super) async fn serve_gallery(fixture: &SharingFixture, user: &str, directory: &str) -> PageServerProcess {
     let arguments = fixture.expand_args(&format!("serve --user {user} --page-port 0 --pictures @{directory}"));
     PageServerProcess::start(fixture.cluster.client_command(&arguments)).await
 }
 
 /// Runs JavaScript on the page and returns its result.
-async fn run_script(browser: &WebDriverBrowser, script: &str) -> Value {
+pub(super) async fn run_script(browser: &WebDriverBrowser, script: &str) -> Value {
     browser.execute(script, Vec::new()).await.unwrap().json().clone()
 }
 
 /// Waits until a JavaScript expression is true.
-async fn wait_until(browser: &WebDriverBrowser, expression: &str) {
+pub(super) async fn wait_until(browser: &WebDriverBrowser, expression: &str) {
     let script = format!("return Boolean({expression})");
     wait_for(expression, async || (run_script(browser, &script).await == true).then_some(())).await;
 }
@@ -153,11 +154,11 @@ async fn owner_approves_request_and_seals_images(browser: &WebDriverBrowser, fix
     }
     select_files(browser, fixture, &["dune.png"]).await;
     browser.press("bob" + Key::Tab + "2" + Key::Enter).await;
-    browser.wait_for_text("#notice", "dune.png was encrypted as locked_dune.png and offered to bob").await;
+    browser.wait_for_text("#notice", "dune.png was added and offered to bob").await;
     browser.save_screenshot("gallery-encrypted").await;
     select_files(browser, fixture, &["one.png", "two.png"]).await;
     browser.press("bob; carol=4" + Key::Enter).await;
-    browser.wait_for_text("#notice", "2 photos were encrypted and offered to bob and carol.").await;
+    browser.wait_for_text("#notice", "2 photos were added and offered to bob and carol.").await;
     open_details(browser, "two.png").await;
     browser.wait_for_text("#details", "carol: 4 of 4 views left").await;
     let output = fixture.run_ok("view --input @alice/locked_dune.png --user bob -o @b.png").await;
@@ -167,7 +168,7 @@ async fn owner_approves_request_and_seals_images(browser: &WebDriverBrowser, fix
 }
 
 /// Selects fixture files to seal. Uses the driver, because a headless browser has no keyboard-accessible file picker.
-async fn select_files(browser: &WebDriverBrowser, fixture: &SharingFixture, names: &[&str]) {
+pub(super) async fn select_files(browser: &WebDriverBrowser, fixture: &SharingFixture, names: &[&str]) {
     let paths: Vec<String> = names.iter().map(|name| fixture.path(name).display().to_string()).collect();
     browser.find(By::Id("files")).await.unwrap().send_keys(paths.join("\n")).await.unwrap();
     browser.wait_for_text("#upload-dialog", "Recipients").await;
@@ -239,8 +240,8 @@ async fn notifications_are_concise_and_actionable(browser: &WebDriverBrowser, fi
     assert_eq!(run_script(browser, headings).await, 1, "empty sections should be hidden");
     select_files(browser, fixture, &names.iter().map(String::as_str).collect::<Vec<_>>()).await;
     browser.press(Key::Enter).await;
-    browser.wait_for_text("#upload-dialog", "notes-of-the-trip-0.txt and 5 more were not encrypted: ").await;
-    browser.wait_for_text("#upload-dialog", "6 photos were encrypted.").await;
+    browser.wait_for_text("#upload-dialog", "notes-of-the-trip-0.txt and 5 more were not added: ").await;
+    browser.wait_for_text("#upload-dialog", "6 photos were added.").await;
     browser.save_screenshot("gallery-failures").await;
     let script = "return document.querySelector('#upload-dialog .status').offsetHeight / innerHeight";
     let height_ratio = run_script(browser, script).await.as_f64().unwrap();
@@ -250,7 +251,7 @@ async fn notifications_are_concise_and_actionable(browser: &WebDriverBrowser, fi
     browser.wait_for_text("#owned", "Your photos").await;
     select_files(browser, fixture, &["received.png"]).await;
     browser.press(Key::Enter).await;
-    browser.wait_for_text("#upload-dialog", "received.png was not encrypted: this image is already encrypted").await;
+    browser.wait_for_text("#upload-dialog", "received.png was not added: this image is already encrypted").await;
     browser.wait_for_text("#upload-dialog .hint", "move it to").await;
 }
 
@@ -369,7 +370,7 @@ async fn share_link_is_managed_from_gallery(browser: &WebDriverBrowser, fixture:
     open_details(browser, "cake.png").await;
     browser.tab_to("Create link").await;
     browser.press(Key::Enter).await;
-    browser.wait_for_text("#link-dialog", "Share this photo").await;
+    browser.wait_for_text("#link-dialog", "Link to cake.png").await;
     browser.save_screenshot("gallery-link").await;
     browser.press("Oma" + Key::Enter).await;
     browser.wait_for_text("#link-dialog", "Link for Oma").await;
@@ -379,14 +380,16 @@ async fn share_link_is_managed_from_gallery(browser: &WebDriverBrowser, fixture:
     let url = run_script(browser, "return document.querySelector('#link-dialog input').value").await;
     assert!(url.as_str().unwrap().contains("/#"), "{url}");
     browser.press(Key::Escape).await;
-    browser.wait_for_text("#details", "Oma (share link): 3 of 3 views left").await;
-    browser.wait_for_text("#details", "The link opens only this photo.").await;
-    activate(browser, "[aria-label='Give Oma one more view']").await;
-    browser.wait_for_text("#details", "Oma (share link): 4 of 4 views left").await;
+    browser.wait_for_text("#details", "Oma (link): 3 of 3 views left").await;
+    browser.wait_for_text("#details", "The link opens 1 photo.").await;
+    activate(browser, "[aria-label='Give Oma one more view of cake.png']").await;
+    browser.wait_for_text("#details", "Oma (link): 4 of 4 views left").await;
     browser.save_screenshot("gallery-details").await;
-    activate(browser, "[aria-label='Revoke access for Oma']").await;
+    activate(browser, "[aria-label='End access to cake.png for Oma']").await;
+    activate(browser, "#confirm-dialog .main").await;
     browser.wait_for_text("#details", "Oma can no longer open cake.png.").await;
-    assert!(fixture.run_ok("links --user alice").await.contains("No share links"));
+    let link = ShareLinkClient::new(fixture, url.as_str().unwrap());
+    assert_eq!(link.status().await.unwrap().left.values().sum::<u64>(), 0);
 }
 
 /// An album's link is listed under each of its images, so the page says that the URL opens the whole album.
@@ -395,7 +398,7 @@ async fn album_link_is_labeled_with_its_scope(browser: &WebDriverBrowser, fixtur
     let gallery = serve_gallery(fixture, "alice", "alice").await;
     browser.goto(&gallery.address).await.unwrap();
     open_details(browser, "tower.png").await;
-    browser.wait_for_text("#details", "The link opens all 2 photos in the album Lisbon.").await;
+    browser.wait_for_text("#details", "The link opens 2 photos in the album Lisbon.").await;
     let text = browser.wait_for_text("#details", "Copy album link").await.text().await.unwrap();
     assert!(!text.contains("Copy link"), "{text}");
 }

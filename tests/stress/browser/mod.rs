@@ -3,6 +3,7 @@
 mod dashboard;
 mod election_viewer;
 mod gallery;
+mod gallery_people;
 mod printed_report;
 mod share_page;
 

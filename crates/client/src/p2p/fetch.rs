@@ -65,8 +65,12 @@ pub async fn fetch(
     progress: &DownloadProgressFn<'_>,
 ) -> Result<PathBuf, P2pTransferError> {
     let destination = directory.join(&offer.name);
-    // An earlier call may have downloaded the image but failed to notify the cluster.
+    // An earlier call may have downloaded the image but failed to notify the cluster, or it is offered again.
     let saved_path = if let Some(earlier_download) = find_earlier_download(offer, &destination) {
+        if let Some(blob) = &offer.blob {
+            // This offer may add the image to an album. The image is saved even if that cannot be learned.
+            let _ = session.download_preview_metadata(offer.number, offer.image, offer.bytes, blob).await;
+        }
         earlier_download
     } else {
         match fetch_from_cluster(session, offer, &destination, progress).await {

@@ -141,6 +141,10 @@ impl AlbumRecord {
         self.album.pictures.difference(&self.state.removed_images).copied()
     }
 
+    pub fn has_image(&self, image: ImageId) -> bool {
+        self.album.pictures.contains(&image) && !self.state.removed_images.contains(&image)
+    }
+
     /// If `image` is a link's copy of an album image, returns that album image.
     pub fn original_of_copy(&self, image: ImageId) -> Option<ImageId> {
         let mut copies = self.state.links.values().flat_map(|link| &link.copies);

@@ -28,6 +28,7 @@ use image_cloud_base::protocol::share_links::{
     PutShareLinkRequest, ShareLinkChange, ShareLinkImage,
 };
 use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_base::time::unix_millis;
 use image_cloud_image::{ImageSizeLimits, PreviewKind};
 use parking_lot::Mutex;
 use tokio::time::sleep;
@@ -203,7 +204,9 @@ impl UserSession {
     }
 
     fn check_link_expiry(&self, until: UnixMillis) -> Result<(), SharingError> {
-        let latest_expiry = UnixMillis(self.about.now.0.saturating_add(MAX_LINK_TTL_MS));
+        // A session may be days old.
+        let now = self.about.now.0.max(unix_millis());
+        let latest_expiry = UnixMillis(now.saturating_add(MAX_LINK_TTL_MS));
         if until > latest_expiry { Err(SharingError::LongLink) } else { Ok(()) }
     }
 

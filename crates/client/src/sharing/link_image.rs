@@ -15,7 +15,6 @@ use image_cloud_image::{
 use super::ShareError;
 use super::heif_converter::{self, ConversionError};
 use super::photo_decoder::{DecodedPhoto, HeifConverter, decode_photo};
-use super::photos::{CaptureTime, capture_time};
 use crate::keystore::{CatalogEntry, OriginalImageHash};
 
 /// The version of an image that a share link serves.
@@ -25,7 +24,6 @@ pub struct ShareLinkImageCopy {
     pub(super) bytes: Bytes,
     /// The hash of the sender's file, before any conversion.
     pub(super) original_hash: OriginalImageHash,
-    pub(super) taken: Option<CaptureTime>,
     /// Whether the image was converted to a screen-sized JPEG without metadata.
     pub is_smaller: bool,
     dimensions: Option<(u32, u32)>,
@@ -69,7 +67,6 @@ impl ShareLinkImageCopy {
         let mut copy = ShareLinkImageCopy {
             name: sanitize_name(name),
             original_hash: OriginalImageHash::from_bytes(&original),
-            taken: capture_time(&original),
             bytes: original,
             is_smaller: false,
             dimensions: decoded.image().map(DownscaledImage::original_dimensions),
@@ -227,8 +224,8 @@ impl fmt::Display for LinkImageWarning {
             }
             WarningKind::ColorLost => write!(
                 formatter,
-                "{name} has HDR or wide-gamut color, and will look flat through the link; hint: {EXPORT}, or add \
-                 --original to send the file with its metadata"
+                "{name} has HDR or wide-gamut color, and will look flat through the link; hint: {EXPORT}; hint: or \
+                 add --original to send the file with its metadata"
             ),
             WarningKind::MayNotDisplay => {
                 write!(formatter, "{name} is shared in a format that browsers may not display; hint: {EXPORT}")

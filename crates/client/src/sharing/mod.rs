@@ -43,7 +43,8 @@
 //! 10. The client unseals the key and the image, renames the output file, and only then removes the request ID from the
 //!     journal (`sharing/view.rs`).
 
-mod album_record;
+mod access;
+pub(crate) mod album_record;
 mod album_store;
 pub mod albums;
 mod allowance;
@@ -52,6 +53,7 @@ pub mod batch;
 pub mod closed_links;
 mod error;
 mod file_set;
+pub(crate) mod give_back;
 mod heif_converter;
 mod inbox;
 mod lease;
@@ -81,6 +83,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::panic::resume_unwind;
 use std::time::Duration;
 
+pub use access::{ClosedPhoto, OpenPhoto, RevokeOutcome};
 pub use album_record::{Album, AlbumLink};
 pub use error::SharingError;
 pub use inbox::{DecryptedInboxItem, UploadedBlob};
@@ -113,7 +116,7 @@ use crate::api::{ClientError, Cluster, UserRequestSigner, new_request_id};
 use crate::keystore::{KeyStore, PassphrasePrompt, UserIdentity};
 use audit::ImageAuditReport;
 
-/// A cluster connection authenticated with a user's local keys.
+/// A cluster connection authenticated with a user's local keys. Get one with [`connect`](Self::connect).
 pub struct UserSession {
     pub cluster: Cluster,
     /// The cluster's ID, public key and capabilities.
@@ -351,6 +354,10 @@ pub fn load_identity(
 pub struct UserNames(BTreeMap<UserId, String>);
 
 impl UserNames {
+    pub fn get(&self, user: UserId) -> Option<&str> {
+        self.0.get(&user).map(String::as_str)
+    }
+
     /// Returns the user's name, or the ID if the name is unknown.
     pub fn display_name(&self, user: UserId) -> String {
         self.0.get(&user).cloned().unwrap_or_else(|| user.to_string())

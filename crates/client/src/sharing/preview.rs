@@ -4,6 +4,7 @@
 //! sealed (encrypted) with a key derived from the blob's key. Any user who can fetch the image can read the metadata,
 //! but nodes cannot. Reading the metadata does not spend a view.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::time::Duration;
 
@@ -44,6 +45,9 @@ pub struct PreviewMetadata {
     /// The name of the image's album.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub album: Option<String>,
+    /// In a recipient's cache, the albums of the image's earlier offers.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub earlier_albums: BTreeSet<String>,
     /// A base64-encoded JPEG thumbnail.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preview: Option<String>,
@@ -67,6 +71,10 @@ impl PreviewMetadata {
         PreviewMetadata { preview: jpeg.map(|jpeg| BASE64_STANDARD.encode(jpeg)), ..self }
     }
 
+    pub fn albums(&self) -> BTreeSet<String> {
+        self.earlier_albums.iter().chain(&self.album).cloned().collect()
+    }
+
     /// Seals the metadata for appending to the blob.
     pub(super) fn seal(&self, blob_key: &BlobKey) -> Vec<u8> {
         let json = serde_json::to_vec(self).expect("preview metadata should serialize to JSON");
@@ -79,10 +87,11 @@ impl PreviewMetadata {
             return None;
         }
         let json = blob_key.metadata_key().open_with_nonce(sealed)?;
-        let PreviewMetadata { name, album, preview } = serde_json::from_slice(&json).ok()?;
+        let PreviewMetadata { name, album, earlier_albums, preview } = serde_json::from_slice(&json).ok()?;
         Some(PreviewMetadata {
             name: name.as_deref().map(sanitize_name),
             album: album.map(|album| album.chars().take(MAX_NAME_CHARS).collect()),
+            earlier_albums,
             preview: preview.filter(|thumbnail| is_acceptable_thumbnail(thumbnail)),
         })
     }
@@ -105,6 +114,15 @@ impl UserIdentity {
     /// Caches an image's preview metadata on disk, sealed with the user's key.
     pub fn save_preview_metadata(&self, image: ImageId, metadata: &PreviewMetadata) -> Result<(), SecretsError> {
         self.write_metadata(RECIPIENT_PREVIEWS_DIRECTORY, image, metadata)
+    }
+
+    /// Caches the metadata of an offer. An image that is offered again keeps its albums, and its preview unless there is a
+    /// new one.
+    pub(crate) fn save_offered_metadata(&self, image: ImageId, offered: &PreviewMetadata) -> Result<(), SecretsError> {
+        let cached = self.preview_metadata(image).unwrap_or_default();
+        let earlier_albums = cached.albums();
+        let preview = offered.preview.clone().or(cached.preview);
+        self.save_preview_metadata(image, &PreviewMetadata { earlier_albums, preview, ..offered.clone() })
     }
 
     /// Returns an image's cached preview metadata.
@@ -154,6 +172,17 @@ impl UserSession {
         if let Some(cached) = self.identity.preview_metadata(image) {
             return Ok(Some(cached));
         }
+        self.download_preview_metadata(item_number, image, sealed_size, blob).await
+    }
+
+    /// Like [`fetch_preview_metadata`](Self::fetch_preview_metadata), even if an earlier offer's metadata is cached.
+    pub(crate) async fn download_preview_metadata(
+        &self,
+        item_number: u64,
+        image: ImageId,
+        sealed_size: u64,
+        blob: &OfferBlob,
+    ) -> Result<Option<PreviewMetadata>, SharingError> {
         let offset = metadata_offset(sealed_size);
         let metadata_size = blob.file.bytes.saturating_sub(offset);
         if metadata_size == 0 || metadata_size > MAX_METADATA_BYTES {
@@ -170,7 +199,7 @@ impl UserSession {
         let Ok(sealed) = read_result else { return Ok(None) };
         let metadata = PreviewMetadata::open(&sealed, &key);
         if let Some(metadata) = &metadata {
-            self.identity.save_preview_metadata(image, metadata)?;
+            self.identity.save_offered_metadata(image, metadata)?;
         }
         Ok(metadata)
     }
@@ -184,7 +213,7 @@ mod tests {
     use crate::keystore::KeyStore;
 
     fn named(name: &str) -> PreviewMetadata {
-        PreviewMetadata { name: Some(name.to_owned()), album: Some("Trip".to_owned()), preview: None }
+        PreviewMetadata { name: Some(name.to_owned()), album: Some("Trip".to_owned()), ..PreviewMetadata::default() }
     }
 
     #[test]

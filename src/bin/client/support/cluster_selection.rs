@@ -6,13 +6,12 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use image_cloud_base::config::ClusterConfig;
 use image_cloud_base::config::secrets::CLUSTER_KEY_FILE;
 use image_cloud_base::diagnostic;
 use image_cloud_base::terminal::one_line;
 use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::api::follow_members;
-use image_cloud_client::selection::{ClusterOptions, Selection, SelectionError};
+use image_cloud_client::selection::{ClusterOptions, Selection, SelectionError, configured_limits};
 use image_cloud_client::{ClientSettings, Cluster};
 use image_cloud_image::ImageSizeLimits;
 
@@ -93,7 +92,7 @@ impl ClusterConnectionArguments {
         }
         settings.on_wait = warn_waiting;
         let cluster = Cluster::new(settings)?;
-        if !self.has_explicit_addresses() {
+        if !self.options().has_explicit_addresses() {
             follow_members(&cluster);
         }
         // Without `--timeout`, a transfer may take any time, as long as it makes progress.
@@ -104,11 +103,6 @@ impl ClusterConnectionArguments {
         let mut settings = self.settings()?;
         settings.request_deadline = self.timeout.or(default_timeout).unwrap_or(settings.request_deadline);
         Ok(settings)
-    }
-
-    /// Whether the user has chosen the addresses, e.g. to use only one node or a proxy.
-    fn has_explicit_addresses(&self) -> bool {
-        self.config.is_some() || self.nodes.iter().any(|address| !address.trim().is_empty())
     }
 
     /// Returns the node addresses and credentials.
@@ -139,8 +133,7 @@ impl ClusterConnectionArguments {
 
     /// Returns the configured image limits, or the defaults if the configuration is missing or invalid.
     pub fn limits(&self) -> ImageSizeLimits {
-        let limits = ClusterConfig::load(self.config.as_deref()).unwrap_or_default().limits;
-        ImageSizeLimits::from_config(limits.original_mib, limits.sealed_mib, limits.megapixels, limits.side)
+        configured_limits(self.config.as_deref())
     }
 
     /// Returns the key file of this directory's cluster, if it exists. Contacts no node.
@@ -151,12 +144,14 @@ impl ClusterConnectionArguments {
         path.exists().then_some(path)
     }
 
-    fn select(&self) -> Result<Selection, CommandError> {
+    fn options(&self) -> ClusterOptions {
         let Self { cluster, nodes, config, ca, admin_token_file, keys, .. } = self.clone();
         let defaults = ClusterOptions::from_env();
-        let options =
-            ClusterOptions { cluster, nodes, config, ca, admin_token_file, keys: keys.or(defaults.keys), ..defaults };
-        options.select().map_err(|error| match error {
+        ClusterOptions { cluster, nodes, config, ca, admin_token_file, keys: keys.or(defaults.keys), ..defaults }
+    }
+
+    fn select(&self) -> Result<Selection, CommandError> {
+        self.options().select().map_err(|error| match error {
             SelectionError::Local(error) => error.into(),
             SelectionError::Secrets(error) => error.into(),
             SelectionError::UnknownCa(_) => CommandError::new(CliExitCode::Unavailable, error.to_string()),

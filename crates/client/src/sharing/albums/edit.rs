@@ -6,12 +6,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::rights::MAX_RIGHTS;
 use image_cloud_base::protocol::user::User;
 use image_cloud_image::{ImageSizeLimits, PreviewKind};
 
 use super::context::AlbumContext;
 use super::selector::Removals;
+use crate::sharing::album_record::AlbumRecord;
+use crate::sharing::names::fold_name;
 use crate::sharing::photos::Photos;
 use crate::sharing::photos::entry::Contents;
 use crate::sharing::photos::plan::{AlbumChanges, Command, Difference, Plan};
@@ -203,12 +206,40 @@ impl<'a> AlbumContext<'a> {
         for removal in removals.reports {
             sharer.report_removal(removal);
         }
+        self.warn_about_other_links(&removals.changes);
         self.execution.give_all(&plan).await?;
         if deletes {
             sharer.session.identity.mark_album_deleted(&self.record().album.name)?;
             sharer.report_removal(AlbumRemoval::Album);
         }
         Ok(())
+    }
+
+    /// Warns about the links outside the album that still open its photos for a name which `changes` removes.
+    fn warn_about_other_links(&self, changes: &AlbumChanges) {
+        let photos = self.execution.photos;
+        let AlbumRecord { album, state } = &changes.album;
+        let other_links: Vec<UserId> = photos.read(|_, world| {
+            let link_names = changes.remove_links.iter().filter_map(|id| world.link_name(*id));
+            let names: BTreeSet<String> =
+                link_names.chain(changes.remove_recipients.iter().cloned()).map(|name| fold_name(&name)).collect();
+            let named = world.links.iter().filter(|(_, link)| names.contains(&fold_name(&link.name)));
+            named
+                .map(|(id, _)| *id)
+                .filter(|id| !state.links.contains_key(id) && !state.former_links.contains(id))
+                .collect()
+        });
+        for link in other_links.into_iter().filter_map(|id| photos.link(id)) {
+            let images = photos.read(|record, world| {
+                let photo_of = |image: &ImageId| record.photo(&world.catalog.contents(*image));
+                let in_album: BTreeSet<_> = album.pictures.iter().map(photo_of).collect();
+                link.rights.iter().filter(|(copy, views)| views.left > 0 && in_album.contains(&photo_of(copy))).count()
+            });
+            if images > 0 {
+                let name = link.name.unwrap_or_default();
+                self.execution.sharer.warn(ShareWarning::OtherLinkOpen { name, link: link.number, images });
+            }
+        }
     }
 
     /// Returns the contents whose blocks the edit lifts. That includes a photo that it removes and adds again.

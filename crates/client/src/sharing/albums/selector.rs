@@ -128,6 +128,10 @@ fn select_images(
     record: &Record,
     world: &World,
 ) -> Vec<ImageId> {
+    // The gallery passes thousands of whole IDs, and every other rule reads all images.
+    if let Some(image) = selector.parse().ok().filter(|image| images.contains(image)) {
+        return vec![image];
+    }
     let matching = |rule: &dyn Fn(ImageId) -> bool| Vec::from_iter(images.iter().copied().filter(|image| rule(*image)));
     let photo_of = |image: ImageId| record.photo(&world.catalog.contents(image));
     let photos = record.photos_of(contents);

@@ -9,6 +9,7 @@
 //! | What the command wants | Selected | Selected |
 //! | An original that leads to sealed images | Selects them | Selects them |
 //! | The unwanted half of a pair of original and sealed file | Ignored | Ignored |
+//! | A `locked_*` file of the owner's, among originals that are wanted | Ignored | Selected |
 //! | Another path to a selected image | Skipped, and kept as a fallback | The same |
 //! | Any other image of the unwanted kind | Skipped | An original fails, and a sealed file is selected |
 //!
@@ -140,6 +141,7 @@ pub fn plan(entries: Vec<Entry>, wanted: Wanted) -> Plan {
         let context = EntryContext {
             is_argument: folder.is_none(),
             is_paired: paired.contains(&index),
+            has_default_name: path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"locked_")),
             is_among_originals: folder.is_some_and(|folder| folders_with_originals.contains(&folder)),
         };
         if matches!(kind, EntryKind::Folder) {
@@ -182,6 +184,8 @@ struct EntryContext {
     is_argument: bool,
     /// Whether the entry is half of a pair. See [`find_pairs`].
     is_paired: bool,
+    /// Whether the entry is named like the files that `share` writes.
+    has_default_name: bool,
     /// Whether the entry was found in a folder that has originals.
     is_among_originals: bool,
 }
@@ -211,8 +215,10 @@ fn decide(kind: EntryKind, wanted: Wanted, context: EntryContext) -> Decision {
             Wanted::Originals => Decision::SelectFile(ImageKey::Original(file_number)),
             Wanted::Sealed => decide_original_when_sealed_wanted(copies, context),
         },
-        EntryKind::Sealed { image, .. } => {
-            if wants_originals && context.is_paired {
+        EntryKind::Sealed { image, original } => {
+            // The owner's file of a photo that was edited, renamed or deleted since.
+            let is_left_over = skips_sealed_files && context.has_default_name && original.is_some();
+            if is_left_over || (wants_originals && context.is_paired) {
                 Decision::Ignore
             } else if skips_sealed_files {
                 Decision::Skip(SkipReason::Sealed)

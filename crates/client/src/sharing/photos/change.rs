@@ -140,17 +140,18 @@ impl<'a> PermissionChanges<'a> {
         Ok(changes)
     }
 
-    /// Plans a change of one image. Giving lifts its blocks.
-    pub(crate) async fn of_image(
+    /// Plans a change of the owner's images, whose files need not be at hand. Giving lifts their blocks.
+    pub(crate) async fn of_images(
         session: &'a UserSession,
         limits: &ImageSizeLimits,
-        (image, file): (ImageId, Option<&SealedImageFile>),
+        images: &[ImageId],
         change: PermissionChange,
     ) -> Result<PermissionChanges<'a>, BatchError> {
         let mut changes = PermissionChanges::open(session, limits, change).await?;
-        let mut input = changes.identify(image, file, Path::new(&id_prefix(image))).await?;
-        input.label.clone_from(&input.name);
-        changes.inputs.push(input);
+        for &image in images {
+            let entry = changes.photos.entry_or(CatalogEntry::unknown(image));
+            changes.inputs.push(Input::of_copy(entry.name.clone(), &entry));
+        }
         changes.photos.see(&mut changes.inputs)?;
         let restores = true;
         changes.make_plan(BTreeSet::new(), restores).await?;
@@ -218,7 +219,7 @@ impl<'a> PermissionChanges<'a> {
     async fn make_plan(&mut self, mut recorded: BTreeSet<Contents>, restores: bool) -> Result<(), SharingError> {
         let photos = &self.photos;
         let scope = self.scope.clone();
-        if matches!(self.change, PermissionChange::RevokeAll { .. }) {
+        if self.revokes_all() {
             recorded = photos.given_contents().await?;
         }
         let recorded = &recorded;
@@ -327,6 +328,10 @@ impl<'a> PermissionChanges<'a> {
         Ok(self.record.is_resumed())
     }
 
+    pub fn revokes_all(&self) -> bool {
+        matches!(self.change, PermissionChange::RevokeAll { .. })
+    }
+
     pub fn count(&self) -> usize {
         self.plan.changes.len()
     }
@@ -431,7 +436,7 @@ impl Photos<'_> {
         }
         let id: Option<UserId> = grantee.parse().ok();
         let scope = self.update(|world| {
-            // The gallery names a link by its ID, and shows the owner only its name.
+            // Taking away from a link's ID covers its name.
             let name =
                 id.filter(|_| takes_away).and_then(|id| world.link_name(id)).unwrap_or_else(|| grantee.to_owned());
             world.add_links_named(&name);

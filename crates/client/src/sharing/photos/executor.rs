@@ -218,6 +218,10 @@ impl<'a> Photos<'a> {
         self.state.lock().links.iter().find(|link| link.id == id).cloned()
     }
 
+    pub(super) fn links(&self) -> Vec<DecryptedShareLink> {
+        self.state.lock().links.clone()
+    }
+
     pub(in crate::sharing) fn read<R>(&self, read: impl FnOnce(&Record, &World) -> R) -> R {
         let state = self.state.lock();
         read(&state.log.record, &state.world)

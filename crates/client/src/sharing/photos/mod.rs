@@ -29,6 +29,8 @@
 //! | Decide what to encrypt, give, move, close and withhold | `plan` (pure) |
 //! | Act, in steps that can be interrupted and repeated | `executor`, with `step` (pure); `fence` |
 //! | Store the new lines in the cluster | `exchange` |
+//!
+//! `survey` and `overview` (pure) only read, and tell who can open each photo.
 
 mod blocks;
 mod capture_time;
@@ -42,19 +44,23 @@ mod history;
 pub(super) mod inputs;
 mod log;
 mod observe;
+mod overview;
 pub(super) mod plan;
 pub(super) mod record;
 mod relation;
 mod see;
 pub(super) mod step;
+mod survey;
 #[cfg(test)]
 mod tests;
 mod warning;
 pub(super) mod world;
 
-pub(super) use capture_time::{CaptureTime, capture_time};
+pub(super) use capture_time::capture_time;
 pub use change::{AppliedChange, PermissionChange, PermissionChanges};
 pub use executor::Photos;
 pub(super) use observe::Detail;
+pub use overview::{Access, AccessState, OwnedPhoto};
 pub use plan::{WithheldImage, WithheldReason};
+pub use survey::{CopyCache, Overview};
 pub use warning::RecordWarning;

@@ -56,7 +56,7 @@ impl Photos<'_> {
         if wanted.len() > MAX_CONCURRENT_QUERIES {
             let mut listed = BTreeMap::new();
             for owned in self.list_ledger().await?.into_iter().filter(|owned| wanted.contains(&owned.image)) {
-                listed.insert(owned.image, Some(listed_state(owned)));
+                listed.insert(owned.image, Some(CopyState::listed(owned)));
             }
             let files = listed.keys().filter_map(|image| self.header(*image));
             // A removal must not fail for this.
@@ -95,7 +95,7 @@ impl Photos<'_> {
         let Some(file) = self.header(image) else {
             let list = self.headerless.get_or_try_init(|| self.list_ledger()).await?;
             let owned = list.iter().find(|owned| owned.image == image).cloned();
-            return Ok(Some(owned.map_or(CopyState { is_unknown: true, ..CopyState::default() }, listed_state)));
+            return Ok(Some(owned.map_or(CopyState { is_unknown: true, ..CopyState::default() }, CopyState::listed)));
         };
         match self.session.current_rights(&file).await {
             Ok(info) => Ok(info.owned.map(|owned| CopyState {
@@ -108,10 +108,6 @@ impl Photos<'_> {
             Err(error) => Err(error),
         }
     }
-}
-
-fn listed_state(owned: OwnedImage) -> CopyState {
-    CopyState { expires: owned.expires, rights: owned.rights, ..CopyState::default() }
 }
 
 /// Whether it takes the copy's terms to explain its expiry, or to find the number of a gift that the log lacks.

@@ -9,7 +9,7 @@ mod relations;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use image_cloud_base::id::UserId;
+use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::test_effort::quick_or_thorough;
 use rand::rngs::StdRng;
@@ -18,6 +18,7 @@ use rand::{RngExt, SeedableRng};
 
 use self::owner::{Action, Owner, PATHS, USERS};
 use super::entry::Contents;
+use super::overview::AccessState;
 use super::record::Holding;
 
 /// What the owner may expect for one user and one photo.
@@ -376,6 +377,35 @@ fn every_history_keeps_the_three_promises() {
         for _ in 0..25 {
             history.step();
             history.assert_promises();
+        }
+    }
+}
+
+#[test]
+fn overview_has_each_photo_once_with_exactly_the_views_that_can_be_spent() {
+    for seed in 0..quick_or_thorough(50, 1_000) {
+        let mut history = History::new(seed);
+        for _ in 0..25 {
+            history.step();
+            let owner = &history.owner;
+            let mut spendable: BTreeMap<(usize, UserId), u64> = BTreeMap::new();
+            for holding in owner.balances().into_keys().filter(|holding| owner.views(*holding) > 0) {
+                *spendable.entry((history.photo_of(holding), holding.1)).or_default() += owner.views(holding);
+            }
+            let overview = owner.overview();
+            let mut shown = BTreeMap::new();
+            for photo in &overview {
+                let rank = |image: &ImageId| {
+                    let contents = owner.world.catalog.contents(*image);
+                    history.versions.iter().flatten().position(|version| *version == contents)
+                };
+                assert_eq!(photo.copies.iter().map(rank).max(), Some(rank(&photo.image)), "{:#?}", history.steps);
+                for access in photo.access.iter().filter(|access| access.state == AccessState::Open) {
+                    let holding = (photo.image, access.holder);
+                    shown.insert((history.photo_of(holding), access.holder), access.left.unwrap());
+                }
+            }
+            assert_eq!((overview.len(), shown), (PATHS.len(), spendable), "{:#?}", history.steps);
         }
     }
 }

@@ -28,8 +28,7 @@ impl fmt::Display for RecordWarning {
             }
             RecordWarning::NotExchanged { reason } => write!(
                 formatter,
-                "your computers may not see each other's latest shares until `client images` runs here without this \
-                 warning: {reason}"
+                "your computers may not see each other's latest shares yet: {reason}; hint: `client images` tries again"
             ),
         }
     }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::rights::{ImageRightsAction, UnwrappedAccessTerms, ViewBalance};
+use image_cloud_base::protocol::sharing_api::OwnedImage;
 use image_cloud_base::protocol::user::UnixMillis;
 
 use super::capture_time::CaptureTime;
@@ -106,6 +107,10 @@ pub struct CopyState {
 }
 
 impl CopyState {
+    pub fn listed(owned: OwnedImage) -> CopyState {
+        CopyState { expires: owned.expires, rights: owned.rights, ..CopyState::default() }
+    }
+
     /// Returns the expiry that comes from `--expires`, as far as `client expire` has extended it.
     pub fn own_expiry(&self) -> Option<UnixMillis> {
         Some(self.terms.as_ref()?.expires?.max(self.expires?))
@@ -136,6 +141,12 @@ impl World {
     pub fn can_open(&self, image: ImageId) -> bool {
         let has_expired = self.state(image).and_then(|state| state.expires).is_some_and(|expiry| expiry <= self.now);
         !has_expired && !self.has_lapsed(image)
+    }
+
+    /// Whether a copy is not one that a link has given up.
+    pub fn is_in_use(&self, image: ImageId) -> bool {
+        let link = self.catalog.link(image);
+        link.is_none_or(|link| self.links.get(&link).is_some_and(|link| link.copies.contains(&image)))
     }
 
     /// Whether the holder has the copy, and the owner has not taken it away. Its views may be used up.

@@ -13,7 +13,7 @@ use crate::api::ClientError;
 use crate::sharing::SharingError;
 use crate::sharing::output_file::OutputWriteError;
 
-/// Why a share or an album edit failed, either entirely or for one image.
+/// Why a share, an album edit or a revocation failed, either entirely or for one image.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum ShareError {
@@ -91,11 +91,14 @@ pub enum ShareError {
     /// Access was taken away, but the cluster's copy of the owner's record lacks that.
     #[error("repeat this command later, because the cluster has not recorded it for your other computers: {0}")]
     RecordNotStored(SharingError),
+    /// A path or a name does not identify something that can be revoked.
+    #[error("{detail}")]
+    InvalidInput { detail: String },
 }
 
 impl ShareError {
     /// Whether the remaining images would fail too: the cluster is unavailable, or has no space for a link.
-    pub(super) fn affects_all_images(&self) -> bool {
+    pub(crate) fn affects_all_images(&self) -> bool {
         match self {
             ShareError::LinkStorage(_) => true,
             ShareError::Sharing(error) => is_cluster_unavailable(error),

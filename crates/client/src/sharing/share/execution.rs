@@ -15,7 +15,6 @@ use image_cloud_base::protocol::user::User;
 use image_cloud_image::{ImageFileFormat, has_sealed_prefix, may_be_reencoded};
 use parking_lot::Mutex;
 
-use super::request::SourceContents;
 use super::{ImageSource, ShareError, ShareFailure, ShareWarning, SharedImage, Sharer, blocking};
 use crate::sharing::album_record::AlbumRecord;
 use crate::sharing::output_file::OutputDestination;
@@ -100,9 +99,6 @@ impl<'a> Execution<'a> {
     }
 
     async fn identify(&self, source: &ImageSource) -> Result<Input, ShareError> {
-        if let SourceContents::LinkCopy(copy) = &source.contents {
-            return Ok(Input::of_upload(&source.name, copy.original_hash.clone(), copy.taken.clone()));
-        }
         let limits = &self.sharer.request.limits;
         let bytes = source.read(limits).await?;
         // Parsing is slow, so try it only for files that can be encrypted ones.
@@ -112,6 +108,9 @@ impl<'a> Execution<'a> {
         if may_be_encrypted && let Ok(file) = SealedImageFile::parse(bytes.clone(), limits.clone()) {
             let input = self.identify_encrypted(source, &file).await?;
             return Ok(Input { label: source.label(), is_in_folder: source.is_in_folder, ..input });
+        }
+        if source.is_own_copy() {
+            return Err(ShareError::Changed { image: source.label() });
         }
         let (path, name) = (source.path().map(PathBuf::from), source.name.clone());
         Ok(blocking(move || match path {
@@ -124,10 +123,11 @@ impl<'a> Execution<'a> {
     async fn identify_encrypted(&self, source: &ImageSource, file: &SealedImageFile) -> Result<Input, ShareError> {
         let request = self.sharer.request;
         let is_album = self.album.lock().is_some();
-        if !is_album && !request.links.is_empty() && self.users.is_empty() {
+        let is_only_for_links = !request.links.is_empty() && self.users.is_empty();
+        if !is_album && is_only_for_links && !source.is_own_copy() {
             return Err(ShareError::LinkToEncrypted { image: source.label() });
         }
-        if !is_album && request.expires_in.is_some() {
+        if !is_album && !is_only_for_links && request.expires_in.is_some() {
             return Err(ShareError::ExpiryOfEncrypted { image: source.label() });
         }
         let known = self.photos.read(|_, world| world.catalog.get(file.image).cloned());

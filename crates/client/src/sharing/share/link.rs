@@ -9,7 +9,6 @@ use image_cloud_base::protocol::rights::{MAX_VIEWS, ViewBalance};
 use image_cloud_base::protocol::user::UnixMillis;
 use parking_lot::Mutex;
 
-use super::request::SourceContents;
 use super::{Execution, LinkChange, LinkRecipient, ShareError, ShareWarning, SharedLink, Sharer, blocking};
 use crate::sharing::allowance::Allowance;
 use crate::sharing::names::fold_name;
@@ -127,14 +126,11 @@ impl Execution<'_> {
     /// Returns the version of an image that links serve, usually a screen-sized JPEG.
     async fn prepare_link_copy(&self, planned: &LinkCopy) -> Result<ShareLinkImageCopy, ShareError> {
         let original_input = planned.input.filter(|input| self.inputs[*input].encrypted.is_none());
+        let own_copy = planned.input.filter(|input| self.sources[*input].is_own_copy());
+        let encrypted = planned.image.or(own_copy.and_then(|input| self.inputs[input].encrypted));
         let mut decrypted = None;
-        let (name, original) = match (original_input, planned.image) {
-            (Some(input), _) => {
-                if let SourceContents::LinkCopy(copy) = &self.sources[input].contents {
-                    return Ok(copy.as_ref().clone());
-                }
-                (self.sources[input].name.clone(), self.read_original(input).await?)
-            }
+        let (name, original) = match (original_input, encrypted) {
+            (Some(input), _) => (self.sources[input].name.clone(), self.read_original(input).await?),
             (None, Some(image)) => {
                 let (file, _) = self.read_copy(image).await?;
                 let name = self.photos.name(image);

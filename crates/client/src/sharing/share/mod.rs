@@ -257,7 +257,7 @@ impl<'a> Sharer<'a> {
     /// Returns the outcome. If `result` is an error, the work stopped early.
     pub fn finish(&self, photos: &Photos<'_>, result: Result<(), ShareError>) -> ShareOutcome {
         for warning in photos.take_warnings() {
-            self.warn(ShareWarning::OwnerRecord { detail: warning.to_string() });
+            self.warn(warning.into());
         }
         if let Err(error) = result {
             self.fail(None, error);

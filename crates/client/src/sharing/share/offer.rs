@@ -1,6 +1,7 @@
 //! Carries out the deliveries of a plan: encrypts a copy if it is new, gives the views, and offers it to its users. An
 //! offer is a message in the recipient's inbox.
 
+use bytes::Bytes;
 use image_cloud_base::id::ImageId;
 use image_cloud_base::protocol::inbox::InboxRequest;
 
@@ -57,7 +58,7 @@ impl Execution<'_> {
         file: &SealedImageFile,
         report: &mut SharedImage,
     ) -> Result<(), SharingError> {
-        let metadata = self.preview_metadata(delivery.input, file.image).await?;
+        let metadata = self.preview_metadata(delivery.input, file).await?;
         if delivery.gifts.is_empty() {
             return Ok(());
         }
@@ -125,16 +126,26 @@ impl Execution<'_> {
     }
 
     /// Returns what recipients see before they open the image. An album keeps its previews for later recipients.
-    async fn preview_metadata(&self, input: Option<usize>, image: ImageId) -> Result<PreviewMetadata, SharingError> {
+    async fn preview_metadata(
+        &self,
+        input: Option<usize>,
+        file: &SealedImageFile,
+    ) -> Result<PreviewMetadata, SharingError> {
+        let image = file.image;
         let identity = &self.photos.session.identity;
         let album = self.album.lock().as_ref().map(|record| record.album.name.clone());
         let cached =
             album.as_ref().and_then(|_| identity.preview_metadata(image)).filter(|cached| cached.album == album);
         let name = Some(self.photos.name(image));
-        let metadata = PreviewMetadata { name, album, preview: cached.and_then(|cached| cached.preview) };
-        let input = input.filter(|input| self.inputs[*input].encrypted.is_none() && metadata.preview.is_none());
+        let preview = cached.and_then(|cached| cached.preview);
+        let metadata = PreviewMetadata { name, album, preview, ..PreviewMetadata::default() };
+        let input = input.filter(|_| metadata.preview.is_none());
         let Some((kind, input)) = self.sharer.request.preview.zip(input) else { return Ok(metadata) };
-        let Ok(original) = self.read_original(input).await else { return Ok(metadata) };
+        let original = match self.inputs[input].encrypted {
+            None => self.read_original(input).await.ok(),
+            Some(_) => self.photos.session.open_as_owner(file).await.ok().map(Bytes::from),
+        };
+        let Some(original) = original else { return Ok(metadata) };
         let limits = self.sharer.request.limits.clone();
         let metadata = blocking(move || metadata.with_preview(&original, kind, &limits)).await;
         if metadata.album.is_some() && metadata.preview.is_some() {

@@ -11,8 +11,9 @@ use image_cloud_base::time::format_local;
 use image_cloud_base::units::format::pluralize;
 
 use super::ShareError;
+use super::error::quote;
 use crate::sharing::LinkImageWarning;
-use crate::sharing::photos::WithheldImage;
+use crate::sharing::photos::{RecordWarning, WithheldImage};
 
 /// What a share or an album edit did. It did everything that was requested only if `failures` is empty.
 #[derive(Debug, Default)]
@@ -162,6 +163,16 @@ pub enum ShareWarning {
     SamePhoto { image: String, same_as: String },
     /// The exchange of your record with the cluster failed, or made this command close other images again.
     OwnerRecord { detail: String },
+    /// A name was removed from an album, but another share link with that name still opens some of its images.
+    OtherLinkOpen { name: String, link: u64, images: usize },
+    /// An album on another of your computers still has the recipient, and gives them the photos that you add to it.
+    AlbumElsewhere { album: String },
+}
+
+impl From<RecordWarning> for ShareWarning {
+    fn from(warning: RecordWarning) -> ShareWarning {
+        ShareWarning::OwnerRecord { detail: warning.to_string() }
+    }
 }
 
 impl ShareWarning {
@@ -198,9 +209,20 @@ impl fmt::Display for ShareWarning {
             ),
             ShareWarning::DirectShareKept { user, images } => write!(
                 formatter,
-                "{user} can still view {} that you also shared directly; hint: run `client revoke IMAGE {user}` to \
-                 revoke those views",
+                "{user} can still view {} that you also shared directly; hint: run `client images --to {}` to list \
+                 them, and `client revoke` to close them",
+                pluralize(*images as u64, "image", "images"),
+                quote(user)
+            ),
+            ShareWarning::OtherLinkOpen { name, link, images } => write!(
+                formatter,
+                "another share link for {name} still opens {} of this album; hint: run `client withdraw {link}` to close it",
                 pluralize(*images as u64, "image", "images")
+            ),
+            ShareWarning::AlbumElsewhere { album } => write!(
+                formatter,
+                "album {album} is on another computer, and gives this recipient the photos that you add to it; hint: \
+                 end their access there too"
             ),
             ShareWarning::AlbumIncomplete { reason } => {
                 write!(formatter, "an earlier edit of this album is still incomplete: {reason}")

@@ -19,7 +19,7 @@ use super::{ShareError, blocking};
 use crate::sharing::batch::{file_name, read_first_bytes};
 use crate::sharing::output_file::{OutputDestination, default_sealed_name};
 use crate::sharing::photos::plan::Expiry;
-use crate::sharing::{MAX_NAME_CHARS, ShareLinkImageCopy, time_after};
+use crate::sharing::{MAX_NAME_CHARS, time_after};
 
 /// The default lifetime of a share link, the same as that of an offer.
 const DEFAULT_LINK_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -138,7 +138,8 @@ pub struct ImageSource {
 pub(super) enum SourceContents {
     File(PathBuf),
     Memory(Bytes),
-    LinkCopy(Box<ShareLinkImageCopy>),
+    /// The encrypted file of a photo that the owner has selected by its name.
+    OwnCopy(PathBuf),
 }
 
 impl ImageSource {
@@ -155,12 +156,11 @@ impl ImageSource {
         ImageSource::named(name, SourceContents::Memory(contents.into()), directory)
     }
 
-    /// An image that is already prepared for a share link.
-    pub(crate) fn link_copy(copy: ShareLinkImageCopy) -> ImageSource {
-        let name = copy.name().to_owned();
-        // Links write no encrypted file, so the directory does not matter.
-        let directory = Path::new("");
-        ImageSource::named(&name, SourceContents::LinkCopy(Box::new(copy)), directory)
+    /// One of the owner's photos, by one of its encrypted files. It is shared like its original: links get their own copy,
+    /// and users do not get its location.
+    pub(crate) fn own_copy(name: &str, file: PathBuf) -> ImageSource {
+        let directory = file.parent().unwrap_or(Path::new("")).to_owned();
+        ImageSource { is_in_folder: true, ..ImageSource::named(name, SourceContents::OwnCopy(file), &directory) }
     }
 
     fn named(name: &str, contents: SourceContents, directory: &Path) -> ImageSource {
@@ -192,21 +192,27 @@ impl ImageSource {
 
     pub(in crate::sharing) fn path(&self) -> Option<&Path> {
         match &self.contents {
-            SourceContents::File(path) => Some(path),
-            _ => None,
+            SourceContents::File(path) | SourceContents::OwnCopy(path) => Some(path),
+            SourceContents::Memory(_) => None,
         }
     }
 
-    /// Identifies the image in results and errors: its path, or its name if it is not a file.
+    /// Identifies the image in results and errors: the path that the owner gave, or else its name.
     pub(in crate::sharing) fn label(&self) -> String {
-        self.path().map_or_else(|| self.name.clone(), |path| path.display().to_string())
+        match &self.contents {
+            SourceContents::File(path) => path.display().to_string(),
+            SourceContents::Memory(_) | SourceContents::OwnCopy(_) => self.name.clone(),
+        }
+    }
+
+    pub(super) fn is_own_copy(&self) -> bool {
+        matches!(self.contents, SourceContents::OwnCopy(_))
     }
 
     pub(in crate::sharing) async fn read(&self, limits: &ImageSizeLimits) -> Result<Bytes, ShareError> {
         match &self.contents {
             SourceContents::Memory(bytes) => Ok(bytes.clone()),
-            SourceContents::LinkCopy(copy) => Ok(copy.bytes().clone()),
-            SourceContents::File(path) => {
+            SourceContents::File(path) | SourceContents::OwnCopy(path) => {
                 let path = path.clone();
                 let limits = limits.clone();
                 blocking(move || read_image_file(path, &limits)).await

@@ -1,6 +1,6 @@
 //! Finds the sealed (encrypted) images in the gallery's directory, and caches their headers between scans.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -10,9 +10,6 @@ use parking_lot::Mutex;
 
 use crate::SealedImageFile;
 use crate::sharing::batch::{Entry, EntryKind, PlannedImage, Wanted, list_folder, plan, read_native_header};
-
-/// The maximum number of sealed images returned. The newest take priority.
-const MAX_SEALED_FILES: usize = 2_000;
 
 /// The maximum number of files inspected.
 const MAX_SCANNED_FILES: usize = 20_000;
@@ -50,16 +47,23 @@ impl SealedFileScanner {
         &self.directory
     }
 
-    /// Returns each sealed image once, with its header, newest first. The scan reads only headers, so it misses a
-    /// sealed image that other software has re-encoded: recognizing one would require decoding it.
-    pub fn sealed_images(&self) -> io::Result<Vec<(PlannedImage, SealedImageFile)>> {
-        let files = self.newest_files()?;
+    /// Returns the sealed images in the newest `limit` files that have one, with their headers. The scan decodes no pixels,
+    /// so it misses a sealed image that other software has re-encoded.
+    pub fn sealed_images(
+        &self,
+        skipped: &BTreeSet<PathBuf>,
+        limit: usize,
+    ) -> io::Result<Vec<(PlannedImage, SealedImageFile)>> {
+        let files = self.newest_files(skipped)?;
         let mut cache = self.cache.lock();
-        // Rebuild the cache, so that it drops the files that are gone.
-        let mut old_cache = std::mem::take(&mut *cache);
+        let paths: BTreeSet<&PathBuf> = files.iter().map(|file| &file.path).collect();
+        cache.retain(|path, _| paths.contains(path));
         let mut entries = Vec::new();
         for ListedFile { modified, size, path } in files {
-            let scan = match old_cache.remove(&path) {
+            if entries.len() == limit {
+                break;
+            }
+            let scan = match cache.remove(&path) {
                 Some(cached) if cached.size == size && cached.modified == modified => cached,
                 _ => CachedFileScan { size, modified, header: read_native_header(&path, &self.limits) },
             };
@@ -73,9 +77,6 @@ impl SealedFileScanner {
         // `plan` groups the files that hold the same image into one `PlannedImage`, and keeps their order.
         let mut images = Vec::new();
         for image in plan(entries, Wanted::Sealed).images {
-            if images.len() == MAX_SEALED_FILES {
-                break;
-            }
             if let Some(scan) = cache.get(&image.path)
                 && let Some(header) = &scan.header
             {
@@ -85,10 +86,11 @@ impl SealedFileScanner {
         Ok(images)
     }
 
-    fn newest_files(&self) -> io::Result<Vec<ListedFile>> {
+    fn newest_files(&self, skipped: &BTreeSet<PathBuf>) -> io::Result<Vec<ListedFile>> {
         let mut files = Vec::new();
         for path in list_folder(&self.directory)? {
-            if let Ok(metadata) = path.metadata()
+            if !skipped.contains(&path)
+                && let Ok(metadata) = path.metadata()
                 && metadata.is_file()
                 && let Ok(modified) = metadata.modified()
             {
@@ -116,11 +118,11 @@ mod tests {
         for _ in 0..2 {
             for content in ["short", "much longer"] {
                 fs::write(&path, content).unwrap();
-                scanner.sealed_images().unwrap();
+                scanner.sealed_images(&BTreeSet::new(), usize::MAX).unwrap();
                 assert_eq!(scanner.cache.lock()[&path].size, content.len() as u64);
             }
             fs::remove_file(&path).unwrap();
-            scanner.sealed_images().unwrap();
+            scanner.sealed_images(&BTreeSet::new(), usize::MAX).unwrap();
             assert!(scanner.cache.lock().is_empty());
         }
     }
@@ -136,7 +138,7 @@ mod tests {
             file.set_len(size).unwrap();
             file.set_modified(modified).unwrap();
             drop(file);
-            scanner.sealed_images().unwrap();
+            scanner.sealed_images(&BTreeSet::new(), usize::MAX).unwrap();
             let cache = scanner.cache.lock();
             assert_eq!((cache[&path].size, cache[&path].modified), (size, modified));
         }
@@ -150,7 +152,8 @@ mod tests {
             file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(1_700_000_000 + seconds)).unwrap();
         }
         let scanner = SealedFileScanner::new(directory.path().to_owned(), ImageSizeLimits::default());
-        let paths: Vec<PathBuf> = scanner.newest_files().unwrap().into_iter().map(|file| file.path).collect();
+        let paths: Vec<PathBuf> =
+            scanner.newest_files(&BTreeSet::new()).unwrap().into_iter().map(|file| file.path).collect();
         assert_eq!(paths, ["b", "a", "c"].map(|name| directory.path().join(name)));
     }
 }

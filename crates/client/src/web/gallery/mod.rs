@@ -1,20 +1,24 @@
-//! The web gallery of `client serve`. It shows pending requests and offers, received images, and the user's own images
-//! with their view history. The browser's half is in `page/`.
+//! The web gallery of `client serve`. It shows pending requests and offers, received images, and the user's own photos
+//! with their albums and the people who can open them. The browser's half is in `page/`. Every action runs the plan of
+//! the corresponding command, so the gallery has no sharing rule of its own.
 //!
 //! The *catalog* is the local list of the user's own images. Routes and JSON fields use older names: a `letter` is an
 //! inbox item, a `picture` is an image, and to `lock` is to seal (encrypt).
 
 mod assets;
 mod file_scanner;
+mod giving;
 mod owned_images;
 mod previews;
 mod received_images;
+mod report;
 mod seal;
-mod share_links;
-mod withheld;
+mod taking;
+mod tasks;
+mod wording;
 
-use std::collections::BTreeMap;
-use std::fmt::{Debug, Display};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::io;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -35,8 +39,8 @@ use super::WebPageServer;
 use crate::SealedImageFile;
 use crate::p2p::{self, IncomingOffer};
 use crate::sharing::batch::{BatchError, PlannedImage, read_intact};
-use crate::sharing::photos::Photos;
-use crate::sharing::{DecryptedInboxItem, UserSession};
+use crate::sharing::photos::{CopyCache, Photos};
+use crate::sharing::{DecryptedInboxItem, ShareError, UserSession};
 
 /// The shared state of one user's gallery.
 pub struct GalleryAppState {
@@ -52,8 +56,8 @@ pub struct GalleryAppState {
     connections: p2p::P2pHttpClients,
     /// Serializes preview generation.
     preview_lock: tokio::sync::Mutex<()>,
-    /// The images that the page has prepared for its next share link.
-    staged_images: share_links::StagedImages,
+    copy_cache: CopyCache,
+    tasks: tasks::RunningTasks,
 }
 
 impl GalleryAppState {
@@ -68,7 +72,8 @@ impl GalleryAppState {
             download_progress: Mutex::default(),
             connections: p2p::P2pHttpClients::default(),
             preview_lock: tokio::sync::Mutex::default(),
-            staged_images: share_links::StagedImages::default(),
+            copy_cache: CopyCache::default(),
+            tasks: tasks::RunningTasks::default(),
         }
     }
 
@@ -91,26 +96,37 @@ impl GalleryAppState {
                 .route("/preview-of-offer", get().to(previews::offer_preview))
                 .route("/preview-of-own", get().to(previews::owned_preview))
                 .route("/own", get().to(owned_images::list_owned))
-                .route("/views", get().to(owned_images::view_history))
-                .route("/give", post().to(owned_images::grant_view))
-                .route("/take-back", post().to(owned_images::revoke_views))
-                .route("/copy", post().to(share_links::stage_copy))
-                .route("/link", post().to(share_links::create_link))
+                .route("/views", post().to(owned_images::view_history))
+                .route("/share", post().to(giving::share))
+                .route("/album", post().to(giving::edit_album))
+                .route("/give", post().to(giving::grant_view))
+                .route("/give-back", post().to(giving::give_back))
+                .route("/related", post().to(taking::related))
+                .route("/revoke", post().to(taking::revoke))
+                .route("/withdraw", post().to(taking::withdraw))
+                .route("/progress", get().to(tasks::progress))
                 .route("/lock", post().to(seal::seal_and_offer));
         };
         WebPageServer::open_with_modules(port, assets::PAGE, assets::MODULES, Box::new(routes))
     }
 
-    /// Returns the paths and the header of each sealed image in the gallery directory.
-    async fn sealed_images(self: &Arc<Self>) -> Result<Vec<(PlannedImage, SealedImageFile)>, Error> {
+    /// Returns the paths and the header of the newest `limit` sealed images in the gallery directory. Skips the files
+    /// that the catalog has, because scanning reads each whole file.
+    async fn sealed_images(self: &Arc<Self>, limit: usize) -> Result<Vec<(PlannedImage, SealedImageFile)>, Error> {
         let gallery = self.clone();
-        let read_error = |error| api_error(format!("cannot read {}: {error}", self.scanner.directory().display()));
-        web::block(move || gallery.scanner.sealed_images()).await?.map_err(read_error)
+        let scan = move || {
+            let catalog = gallery.session.identity.readable_catalog_entries().readable;
+            let recorded: BTreeSet<PathBuf> = catalog.into_iter().filter_map(|entry| entry.file).collect();
+            gallery.scanner.sealed_images(&recorded, limit)
+        };
+        let read_error = |error| text_error(format!("cannot read {}: {error}", self.scanner.directory().display()));
+        web::block(scan).await?.map_err(read_error)
     }
 
-    /// Returns the sealed images that belong to this cluster.
-    async fn cluster_files(self: &Arc<Self>) -> Result<Vec<(PathBuf, SealedImageFile)>, Error> {
-        let mut images = self.sealed_images().await?;
+    /// Returns those of [`sealed_images`](Self::sealed_images) that belong to this cluster: received images, and the
+    /// user's own that were moved here.
+    async fn unrecorded_files(self: &Arc<Self>, limit: usize) -> Result<Vec<(PathBuf, SealedImageFile)>, Error> {
+        let mut images = self.sealed_images(limit).await?;
         images.retain(|(_, file)| file.header.public.cluster_id == self.session.about.cluster_id);
         Ok(images.into_iter().map(|(image, file)| (image.path, file)).collect())
     }
@@ -123,7 +139,7 @@ impl GalleryAppState {
         {
             return Ok(file);
         }
-        let scanned = self.sealed_images().await?.into_iter().find(|(_, header)| header.image == image);
+        let scanned = self.sealed_images(usize::MAX).await?.into_iter().find(|(_, header)| header.image == image);
         scanned
             .map(|(_, header)| header)
             .ok_or_else(|| ErrorNotFound("this image was encrypted on another machine, and no local copy was found"))
@@ -136,15 +152,21 @@ impl GalleryAppState {
         self.session.open_as_owner(&file).await.map_err(api_error)
     }
 
-    /// Loads the first intact file of an image, from the gallery directory or the path in the catalog.
+    /// Loads the first intact file of an image, from the path in the catalog or the gallery directory.
     async fn load_file(self: &Arc<Self>, image: ImageId) -> Result<SealedImageFile, Error> {
-        let scanned = self.sealed_images().await?.into_iter().find(|(_, header)| header.image == image);
-        let mut paths = scanned.map(|(planned, _)| planned.files).unwrap_or_default();
         let entry = self.session.identity.catalog_entry(image).map_err(api_error)?;
-        if let Some(catalog_path) = entry.and_then(|entry| entry.file) {
-            paths.push(catalog_path);
+        let recorded = Vec::from_iter(entry.and_then(|entry| entry.file));
+        let from_catalog = self.read_first_intact(image, recorded).await;
+        if from_catalog.is_ok() {
+            return from_catalog;
         }
+        match self.sealed_images(usize::MAX).await?.into_iter().find(|(_, header)| header.image == image) {
+            Some((planned, _)) => self.read_first_intact(image, planned.files).await,
+            None => from_catalog,
+        }
+    }
 
+    async fn read_first_intact(&self, image: ImageId, paths: Vec<PathBuf>) -> Result<SealedImageFile, Error> {
         let mut corruption_error = None;
         for path in paths {
             let limits = self.limits.clone();
@@ -163,9 +185,14 @@ impl GalleryAppState {
     }
 }
 
-/// Converts an error to an HTTP error with the same message as the CLI. The status is 409, whatever the cause.
-fn api_error(error: impl Debug + Display + 'static) -> Error {
-    ErrorConflict(error)
+/// Converts an error to an HTTP error in the gallery's words. The status is 409, whatever the cause.
+fn api_error(error: impl Into<ShareError>) -> Error {
+    ErrorConflict(wording::describe_error(&error.into()))
+}
+
+/// Like [`api_error`], for any other message.
+fn text_error(message: impl Display) -> Error {
+    ErrorConflict(wording::plain(&message.to_string()))
 }
 
 type JsonResult<T> = Result<Json<T>, Error>;
@@ -207,7 +234,10 @@ async fn respond(gallery: Data<GalleryAppState>, Json(request): Json<InboxReques
     photos.finish_giving().await;
     match result.map_err(api_error)? {
         Ok(response) => Ok(Json(response)),
-        Err(image) => Err(api_error(withheld::describe_withheld(&[image]).unwrap_or_default())),
+        Err(image) => Err(text_error(format!(
+            "you have taken {} away from {}; hint: give it back under People, or deny this request",
+            image.input, item.from.name
+        ))),
     }
 }
 
@@ -220,14 +250,14 @@ struct OfferNumberUrlQuery {
 async fn fetch_offer(gallery: Data<GalleryAppState>, Query(offer): Query<OfferNumberUrlQuery>) -> JsonResult<String> {
     let session = &gallery.session;
     let item = session.inbox_item(offer.number).await.map_err(api_error)?;
-    let incoming = IncomingOffer::from_inbox_item(&item, session.identity.user()).map_err(api_error)?;
+    let incoming = IncomingOffer::from_inbox_item(&item, session.identity.user()).map_err(text_error)?;
     let progress = |received| {
         gallery.download_progress.lock().insert(offer.number, received);
         ControlFlow::Continue(())
     };
     let result = p2p::fetch(session, &gallery.connections, &incoming, gallery.scanner.directory(), &progress).await;
     gallery.download_progress.lock().remove(&offer.number);
-    let path = result.map_err(api_error)?;
+    let path = result.map_err(text_error)?;
     Ok(Json(display_name(&path)))
 }
 

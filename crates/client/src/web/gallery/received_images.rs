@@ -4,6 +4,7 @@
 //! journal* keeps the ID on disk until the page confirms that the image was displayed or saved. Until then, reopening
 //! is free, even after a reload, a closed dialog or a browser crash.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use actix_web::HttpResponse;
@@ -11,7 +12,7 @@ use actix_web::error::Error;
 use actix_web::http::header::{CONTENT_DISPOSITION, CONTENT_SECURITY_POLICY};
 use actix_web::web::{Data, Json, Query};
 use futures::{StreamExt, TryStreamExt, stream};
-use image_cloud_base::id::ImageId;
+use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::protocol::inbox::InboxResponse;
 use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::protocol::rights::ViewBalance;
@@ -58,7 +59,7 @@ pub(super) struct ReceivedImageCard {
     was_denied: bool,
     /// The original file name, if the owner's client provided it.
     name: Option<String>,
-    albums: Vec<String>,
+    albums: BTreeSet<String>,
     has_preview: bool,
 }
 
@@ -74,15 +75,13 @@ pub(super) async fn list_received(
     Query(ImageListUrlQuery { first: max_files }): Query<ImageListUrlQuery>,
 ) -> JsonResult<Vec<ReceivedImageCard>> {
     let session = &gallery.session;
-    let mut files = gallery.cluster_files().await?;
-    if let Some(max_files) = max_files {
-        files.truncate(max_files);
-    }
+    let files = gallery.unrecorded_files(max_files.unwrap_or(usize::MAX)).await?;
 
     let queries = files.into_iter().map(|(path, file)| query_received_file(session, path, file));
     let results: Vec<Option<ReceivedFile>> =
         stream::iter(queries).buffered(MAX_CONCURRENT_QUERIES).try_collect().await?;
-    let received: Vec<ReceivedFile> = results.into_iter().flatten().collect();
+    let mut received: Vec<ReceivedFile> = results.into_iter().flatten().collect();
+    drop_replaced_copies(&mut received);
 
     let owners = received.iter().filter_map(|file| file.rights.as_ref()).map(|rights| rights.owner);
     let names = session.names(owners).await.map_err(api_error)?;
@@ -96,6 +95,25 @@ struct ReceivedFile {
     modified_at: Option<UnixMillis>,
     /// The user's rights, or `None` if the cluster denied the query.
     rights: Option<RightsInfo>,
+    metadata: PreviewMetadata,
+}
+
+impl ReceivedFile {
+    fn has_access(&self) -> bool {
+        self.rights.as_ref().and_then(|rights| rights.right).is_some_and(|balance| !balance.is_revoked)
+    }
+
+    fn owner_and_name(&self) -> Option<(UserId, String)> {
+        Some((self.rights.as_ref()?.owner, self.metadata.name.clone()?))
+    }
+}
+
+/// Drops the revoked copies of a photo that has another tile. After an edit, the views move to a new copy, and a recipient
+/// can match the two only by their owner and name.
+fn drop_replaced_copies(files: &mut Vec<ReceivedFile>) {
+    let accessible = files.iter().filter(|file| file.has_access());
+    let mut shown: BTreeSet<(UserId, String)> = accessible.filter_map(ReceivedFile::owner_and_name).collect();
+    files.retain(|file| file.has_access() || file.owner_and_name().is_none_or(|photo| shown.insert(photo)));
 }
 
 /// Queries the user's rights for a file. Returns `None` if the user owns the image or it can no longer be opened.
@@ -124,26 +142,26 @@ async fn query_received_file(
             _ => return Err(api_error(error)),
         },
     };
-    Ok(Some(ReceivedFile { image: file.image, file_name, modified_at, rights }))
+    let metadata = session.identity.preview_metadata(file.image).unwrap_or_default();
+    // The list needs to know only that there is a thumbnail.
+    let metadata = PreviewMetadata { preview: metadata.preview.as_ref().map(|_| String::new()), ..metadata };
+    Ok(Some(ReceivedFile { image: file.image, file_name, modified_at, rights, metadata }))
 }
 
 fn describe_received_file(session: &UserSession, file: ReceivedFile, names: &UserNames) -> ReceivedImageCard {
-    let ReceivedFile { image, file_name, modified_at, rights } = file;
+    let has_access = file.has_access();
+    let ReceivedFile { image, file_name, modified_at, rights, metadata } = file;
     let balance = rights.as_ref().and_then(|rights| rights.right);
-    // Hide the preview once access is revoked.
-    let has_access = balance.is_some_and(|balance| !balance.is_revoked);
-    let metadata = match session.identity.preview_metadata(image) {
-        Some(metadata) if has_access => metadata,
-        _ => PreviewMetadata::default(),
-    };
+    // Hide the preview and the albums once access is revoked.
+    let metadata = if has_access { metadata } else { PreviewMetadata { name: metadata.name, ..Default::default() } };
     ReceivedImageCard {
         has_preview: metadata.preview.is_some(),
-        albums: metadata.album.into_iter().collect(),
+        albums: metadata.albums(),
         name: metadata.name,
         image,
         file: file_name,
         modified_at,
-        owner: rights.as_ref().map(|rights| names.display_name(rights.owner)),
+        owner: rights.as_ref().and_then(|rights| names.get(rights.owner)).map(str::to_owned),
         balance,
         expires: rights.and_then(|rights| rights.expires),
         // A journal read error is reported when the image is opened.

@@ -1,17 +1,16 @@
-//! The gallery handler that shares an uploaded image with users. It seals (encrypts) the image, and sends each
-//! recipient an *offer* to download it.
+//! The gallery handler that adds an uploaded photo. It seals (encrypts) the photo, and sends each recipient an *offer* to
+//! download it.
 
 use actix_web::web::{Data, Json, Query};
 use bytes::Bytes;
 use image_cloud_base::id::ImageId;
-use image_cloud_base::protocol::sharing_api::parse_rights;
 use image_cloud_image::{PreviewKind, has_sealed_prefix};
 use serde::{Deserialize, Serialize};
 
-use super::withheld::describe_warnings;
-use super::{GalleryAppState, JsonResult, api_error, display_name};
-use crate::sharing::ShareWarning;
-use crate::sharing::{ClusterStorage, ImageSource, ShareError, ShareRequest};
+use super::giving::parse_users;
+use super::report::Report;
+use super::{GalleryAppState, JsonResult, api_error};
+use crate::sharing::{ClusterStorage, ImageSource, ShareRequest};
 
 #[derive(Deserialize)]
 pub struct GallerySealUrlQuery {
@@ -22,34 +21,34 @@ pub struct GallerySealUrlQuery {
     preview: Option<PreviewKind>,
     #[serde(default)]
     keep_location: bool,
+    #[serde(default)]
+    restore: bool,
 }
 
-#[derive(Default, Serialize)]
+#[derive(Serialize)]
 pub struct GallerySealResponse {
-    file: String,
+    /// `None` if the photo has failed, or is withheld from every recipient.
     image: Option<ImageId>,
-    already_encrypted: bool,
-    location_removed: bool,
-    /// Whether the image was offered to every recipient.
-    is_offered: bool,
-    warnings: Vec<String>,
-    /// All warnings in one string.
-    warning: Option<String>,
+    #[serde(flatten)]
+    report: Report,
 }
 
-/// Shares an image, saving its sealed file in the gallery directory.
+/// Shares an image, saving its sealed file in the gallery directory. An error status means that the page's other files
+/// would fail too.
 pub async fn seal_and_offer(
     gallery: Data<GalleryAppState>,
     Query(query): Query<GallerySealUrlQuery>,
     upload: Bytes,
 ) -> JsonResult<GallerySealResponse> {
+    let session = &gallery.session;
     let directory = gallery.scanner.directory();
-    let recipients = if query.to.is_empty() { Vec::new() } else { parse_rights(&query.to).map_err(api_error)? };
+    let recipients = parse_users(&query.to)?;
     if recipients.is_empty() && has_sealed_prefix(&upload) {
-        return Err(api_error(format!(
+        let error = format!(
             "this image is already encrypted; hint: move it to {} to open it, or enter recipients to share it",
             directory.display()
-        )));
+        );
+        return Ok(Json(GallerySealResponse { image: None, report: Report::of_failure(query.name, error) }));
     }
     // Storage in the cluster is optional here, because recipients can download the image from the running gallery.
     let storage = ClusterStorage::Preferred;
@@ -57,40 +56,13 @@ pub async fn seal_and_offer(
         to: recipients,
         preview: query.preview,
         keep_location: query.keep_location,
+        restore: query.restore,
         storage,
         limits: gallery.limits.clone(),
         ..ShareRequest::default()
     };
     let images = [ImageSource::bytes(&query.name, upload, directory)];
-    let mut outcome = gallery.session.share(&images, &request).await.map_err(api_error)?;
-
-    let warnings = describe_warnings(&outcome);
-    let mut response = GallerySealResponse { warnings, ..GallerySealResponse::default() };
-    // The request had one image, so `pop` yields that image's result, or its failure below.
-    if let Some(shared) = outcome.images.pop() {
-        response.file = display_name(&shared.file);
-        response.image = Some(shared.image);
-        response.already_encrypted = shared.encryption.is_none();
-        response.location_removed = shared.is_location_removed;
-        response.is_offered = !outcome.warnings.iter().any(|warning| matches!(warning, ShareWarning::Withheld(_)));
-    }
-    match outcome.failures.pop().map(|failure| failure.error) {
-        // The encrypted file was saved, so report it, with the failed offer as a warning.
-        Some(ShareError::NotOffered { file, source, .. }) => {
-            response.file = display_name(&file);
-            response.warnings.push(format!("the offer failed ({source}); hint: to retry, drop the image here again"));
-        }
-        Some(ShareError::AllWithheld) => return Err(api_error(response.warnings.join("; "))),
-        Some(ShareError::LocationNotRemoved { .. }) => {
-            let message =
-                "cannot remove this photo's location; hint: export it as a JPEG, or choose to send the location";
-            return Err(api_error(message));
-        }
-        Some(error) => return Err(api_error(error)),
-        None => {}
-    }
-    if !response.warnings.is_empty() {
-        response.warning = Some(response.warnings.join("; "));
-    }
-    Ok(Json(response))
+    let outcome = session.share(&images, &request).await.map_err(api_error)?;
+    let image = outcome.images.first().map(|shared| shared.image);
+    Ok(Json(GallerySealResponse { image, report: Report::of_outcome(outcome, &session.identity) }))
 }

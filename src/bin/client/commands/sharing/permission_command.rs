@@ -85,7 +85,7 @@ impl PermissionCommand<'_> {
         batch.runner.print(|| {
             report_withheld(changes.withheld(), &|image| self.undo_command(image), self.reporter(), self.user())
         });
-        if matches!(self.change, PermissionChange::RevokeAll { .. }) {
+        if changes.revokes_all() {
             match changes.remove_grantee().await {
                 Ok(removed) => batch.runner.print(|| self.reporter().print(&self.removal_report(&removed))),
                 Err(error) => batch.runner.defer_error(error.into()),
@@ -186,7 +186,8 @@ impl PermissionCommand<'_> {
         if let Some(number) = applied.link {
             message += &format!(" in share link {number}");
         }
-        if let Some(balance) = applied.response.right {
+        // A revocation leaves no views, and the total of all that were ever granted would only confuse.
+        if let Some(balance) = applied.response.right.filter(|balance| !balance.is_revoked) {
             message += &format!(": {}", format_views_left(Some(balance)));
         }
         message

@@ -60,12 +60,15 @@ impl Planner<'_> {
 
     /// Chooses one of the input's files, or else a new copy. An expiry binds all recipients of a copy, so it must match.
     pub(super) fn choose_target(&self, input: &Input, wish: Option<&Wish<'_>>, requested: Option<Expiry>) -> Target {
-        if let Some(image) = input.encrypted {
-            return Target::Existing(image);
-        }
         let world = self.world;
         let current = wish.and_then(|wish| wish.current);
         let inherited = self.inherited_expiry(current);
+        if let Some(image) = input.encrypted {
+            // A copy that the owner did not name must not lift the user's expiry.
+            let is_same_photo = |current: &ImageId| world.catalog.contents(*current) == input.contents;
+            let expiring = current.filter(|_| input.is_in_folder && inherited.is_some()).filter(is_same_photo);
+            return Target::Existing(expiring.unwrap_or(image));
+        }
         let named = world.catalog.copies_named(&input.contents, &input.name);
         let fits = |image: &ImageId| {
             let expires = world.state(*image).and_then(|state| state.own_expiry());

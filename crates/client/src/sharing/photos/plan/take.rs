@@ -41,7 +41,7 @@ impl Planner<'_> {
         let all = self.block(&Scope::Everyone, Some(at).filter(|at| *at > self.world.now), recorded);
         let selected = self.act_on_selected(ImageRightsAction::Expire { at: Some(at) });
         for reached in all {
-            if !selected.contains(&reached.image) && self.is_in_use(reached.image) {
+            if !selected.contains(&reached.image) && self.world.is_in_use(reached.image) {
                 self.plan.changes.push(Change { steps: vec![Step::ExpireBy(reached.image, at)], ..reached });
             }
         }
@@ -60,12 +60,6 @@ impl Planner<'_> {
         }
     }
 
-    /// Whether a copy is not one that a link has given up.
-    fn is_in_use(&self, image: ImageId) -> bool {
-        let link = self.world.catalog.link(image);
-        link.is_none_or(|link| self.world.links.get(&link).is_some_and(|link| link.copies.contains(&image)))
-    }
-
     /// Plans an action that may widen access, on the inputs and the copies of the originals. Returns those copies.
     fn act_on_selected(&mut self, action: ImageRightsAction) -> BTreeSet<ImageId> {
         let (inputs, catalog) = (self.inputs, &self.world.catalog);
@@ -79,7 +73,7 @@ impl Planner<'_> {
             if !visited.insert((&input.contents, skips_files)) {
                 continue;
             }
-            for image in catalog.copies(&input.contents).filter(|image| self.is_in_use(*image)) {
+            for image in catalog.copies(&input.contents).filter(|image| self.world.is_in_use(*image)) {
                 if !skips_files || catalog.link(image).is_some() {
                     selected.entry(image).or_insert(index);
                 }

@@ -12,6 +12,7 @@ use crate::sharing::Album;
 use crate::sharing::album_record::AlbumRecord;
 use crate::sharing::allowance::Allowance;
 use crate::sharing::photos::entry::{Contents, Entry, Place, Scope};
+use crate::sharing::photos::overview::{OwnedPhoto, describe_photos};
 use crate::sharing::photos::plan::{AlbumChanges, Command, Delivery, Expiry, Plan, Target, ViewsChange, plan};
 use crate::sharing::photos::record::{Holding, Record};
 use crate::sharing::photos::see::see;
@@ -114,6 +115,14 @@ impl Owner {
             .iter()
             .flat_map(|(image, state)| state.rights.iter().map(|(user, balance)| ((*image, *user), *balance)));
         all.collect()
+    }
+
+    /// Returns what the gallery would show.
+    pub fn overview(&self) -> Vec<OwnedPhoto> {
+        let mut world = self.world.clone();
+        world.holders = USERS.into_iter().map(|user| (user, Holder { name: name(user), is_link: false })).collect();
+        world.states = self.ledger.iter().map(|(image, state)| (*image, Some(state.clone()))).collect();
+        describe_photos(&self.record, &world, &BTreeMap::new())
     }
 
     /// Returns who was given which copy, as far as that has not been taken away.

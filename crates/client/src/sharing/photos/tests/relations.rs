@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::sharing::photos::CaptureTime;
+use crate::sharing::photos::capture_time::CaptureTime;
 use crate::sharing::photos::entry::{Contents, Place};
 use crate::sharing::photos::record::Record;
 use crate::sharing::photos::see::see;

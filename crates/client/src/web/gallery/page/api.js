@@ -10,35 +10,49 @@ export const UNLIMITED_VIEWS = 1_000_000;
  *
  * @typedef {object} BasePhoto
  * @property {string} id
+ * @property {string} image The encrypted copy to open and to share.
  * @property {string} name
  * @property {string | null} file The name of the encrypted file, if it is on this computer.
  * @property {string[]} albums
  * @property {number | null} modifiedAt
- * @property {number | null} expires
  * @property {string | null} previewPath
  *
  * @typedef {object} ReceivedFields
+ * @property {number | null} expires
  * @property {false} isOwned
  * @property {string | null} owner Unknown if the user has no permission.
  * @property {ViewBalance | null} balance
  * @property {boolean} isPending Whether a view was spent but never displayed, so that reopening is free.
  * @property {boolean} wasDenied Whether the last view was denied. A late copy of that request may have spent a view since.
  *
- * @typedef {object} ActiveLink
- * @property {string | null} url Unknown if the link was created with other keys.
- * @property {string | null} album
- * @property {number} images The number of images that the link opens.
- * @property {number} until
- *
- * @typedef {object} Recipient
+ * @typedef {object} Holder A user, or an active share link.
  * @property {string} id
  * @property {string} name
- * @property {string} image The encrypted version that the recipient can open. Each link has its own.
- * @property {ViewBalance} balance
- * @property {boolean} isLink
- * @property {ActiveLink | null} link
+ * @property {string} person The same for all holders that one revocation covers.
+ * @property {{ number: number, url: string | null, until: number, opened: number | null } | null} link
+ * @property {string | null} album The album that a link belongs to.
+ * @property {number} openCount The number of photos that the holder can open.
  *
- * @typedef {{ isOwned: true, recipients: Recipient[], versions: { image: string, entries: number }[] }} OwnedFields
+ * @typedef {object} Access What one holder may do with a photo.
+ * @property {string} holder
+ * @property {'open' | 'used_up' | 'expired' | 'withheld'} state
+ * @property {string | null} image The encrypted copy with the holder's views.
+ * @property {number | null} left `null` for unlimited views.
+ * @property {number} used
+ * @property {number | null} expires
+ * @property {number | null} lastView
+ *
+ * @typedef {object} OwnedFields
+ * @property {true} isOwned
+ * @property {boolean} isShareable Whether the latest version has an encrypted file on this computer.
+ * @property {string[]} copies All encrypted copies of all versions.
+ * @property {Record<string, string>} members The copy that each album lists.
+ * @property {Access[]} access
+ *
+ * @typedef {{ name: string, holder: string | null, isLink: boolean, views: number | null }} AlbumRecipient
+ * @typedef {{ name: string, recipients: AlbumRecipient[], keepsLocation: boolean }} Album
+ * @typedef {{ photos: OwnedPhoto[], holders: Record<string, Holder>, albums: Album[], unchecked: number, warnings: string[] }} Library
+ * @typedef {{ name: string, image: string, isShareable: boolean }} PhotoRef
  * @typedef {BasePhoto & ReceivedFields} ReceivedPhoto
  * @typedef {BasePhoto & OwnedFields} OwnedPhoto
  * @typedef {ReceivedPhoto | OwnedPhoto} Photo
@@ -59,8 +73,27 @@ export const UNLIMITED_VIEWS = 1_000_000;
  * @property {string | null} previewPath
  *
  * @typedef {{ userName: string, maxImageBytes: number, items: InboxItem[] }} Inbox
- * @typedef {{ file: string, already_encrypted: boolean, location_removed: boolean, is_offered: boolean, warnings: string[] }} SharedImage
- * @typedef {{ url: string, image_count: number, warnings: string[], failures: { name: string, error: string }[] }} CreatedLink
+ *
+ * @typedef {object} Terms What an action gives, or removes from an album.
+ * @property {PhotoRef[]} [photos]
+ * @property {string} [to] Users and their views, e.g. `bob=3,carol=1`.
+ * @property {{ name: string, views: number | null, days?: number, title?: string }} [link]
+ * @property {string} [preview]
+ * @property {boolean} [keepLocation]
+ * @property {boolean} [restore]
+ * @property {string[]} [remove]
+ * @property {boolean} [delete]
+ *
+ * @typedef {{ number: number, url: string, photos: number }} ReportedLink
+ * @typedef {{ name: string, recipient: string | null, reason: 'revoked' | 'expired' | 'removed' | 'old_copy' }} Withheld
+ *
+ * @typedef {object} Report
+ * @property {ReportedLink[]} links
+ * @property {number} cleaned The number of photos whose location was removed.
+ * @property {Withheld[]} withheld
+ * @property {string[]} warnings
+ * @property {{ name: string, error: string }[]} failures
+ * @property {string | null} error Why the action stopped early.
  */
 
 /** @typedef {Record<string, string | number | undefined>} Query */
@@ -77,18 +110,18 @@ const get = async (route, query) => (await call(path(route, query))).json();
 /** @type {(route: string, query?: Query, options?: RequestInit) => Promise<any>} */
 const post = async (route, query, options) => (await call(path(route, query), { ...options, method: 'POST' })).json();
 
-/** @type {(route: string, body: object) => Promise<any>} */
-const postJson = (route, body) => post(route, {}, { headers: { 'content-type': 'application/json' }, body: JSON.stringify(body) });
-
-/** @param {string} image */
-const unnamed = (image) => `photo ${image.slice(0, 12)}`;
-
-/** @type {(json: any) => Omit<BasePhoto, 'name' | 'previewPath'>} */
-const parsePhoto = ({ image, file, albums, changed, expires }) => ({ id: image, file, albums, modifiedAt: changed, expires });
+/** @type {(route: string, body: object, task?: number) => Promise<any>} */
+const postJson = (route, body, task) =>
+  post(route, { task }, { headers: { 'content-type': 'application/json' }, body: JSON.stringify(body) });
 
 /** @type {(limit?: number) => Promise<ReceivedPhoto[]>} */
 export const listReceived = async (limit) => (await get('pictures', { first: limit })).map((/** @type {any} */ json) => ({
-  ...parsePhoto(json),
+  id: json.image,
+  image: json.image,
+  file: json.file,
+  albums: json.albums,
+  modifiedAt: json.changed,
+  expires: json.expires,
   isOwned: false,
   name: json.name ?? json.file.replace(/^locked_/, ''),
   previewPath: json.has_preview ? path('preview', { image: json.image }) : null,
@@ -98,18 +131,40 @@ export const listReceived = async (limit) => (await get('pictures', { first: lim
   wasDenied: json.was_denied,
 }));
 
-/** @type {(json: any) => Recipient} */
-const parseRecipient = ({ id, name, image, right, is_link: isLink, link }) => ({ id, name, image, balance: right, isLink, link });
-
-/** @type {() => Promise<OwnedPhoto[]>} */
-export const listOwned = async () => (await get('own')).map((/** @type {any} */ json) => ({
-  ...parsePhoto(json),
+/** @type {(json: any) => OwnedPhoto} */
+const parseOwnedPhoto = ({ id, image, name, file, albums, copies, access, modified_at: modifiedAt, is_outdated: isOutdated }) => ({
+  id,
+  image,
+  name,
+  file,
+  albums: Object.keys(albums),
+  members: albums,
+  modifiedAt,
+  copies,
   isOwned: true,
-  name: json.name ?? unnamed(json.image),
-  previewPath: path('preview-of-own', { image: json.image }),
-  recipients: json.readers.map(parseRecipient),
-  versions: json.locked,
-}));
+  isShareable: file !== null && !isOutdated,
+  previewPath: `preview-of-own?image=${image}`,
+  access: access.map((/** @type {any} */ { last_view: lastView, ...others }) => ({ ...others, lastView })),
+});
+
+/** @type {(json: any) => Album} */
+const parseAlbum = ({ name, recipients, keeps_location: keepsLocation }) =>
+  ({ name, keepsLocation, recipients: recipients.map((/** @type {any} */ { is_link: isLink, ...others }) => ({ ...others, isLink })) });
+
+/** @type {(isQuick?: boolean) => Promise<Library>} A quick listing may leave some photos unchecked. */
+export async function getLibrary(isQuick = false) {
+  const json = await get('own', { quick: String(isQuick) });
+  /** @type {Library} */
+  const library = { ...json, photos: json.photos.map(parseOwnedPhoto), albums: json.albums.map(parseAlbum), holders: {} };
+  for (const holder of json.holders) {
+    const album = holder.link && library.albums.find(({ recipients }) => recipients.some((recipient) => recipient.holder === holder.id));
+    library.holders[holder.id] = { ...holder, album: album?.name ?? null, openCount: 0 };
+  }
+  for (const access of library.photos.flatMap((photo) => photo.access)) {
+    if (access.state === 'open') library.holders[access.holder].openCount += 1;
+  }
+  return library;
+}
 
 /** @returns {Promise<Inbox>} */
 export async function getInbox() {
@@ -123,7 +178,7 @@ export async function getInbox() {
     sender: from.name,
     recipient: to,
     image,
-    name: picture ?? unnamed(image),
+    name: picture ?? 'Unnamed photo',
     views: request?.views ?? left ?? 0,
     bytes: offer?.bytes ?? 0,
     expires: until,
@@ -161,17 +216,38 @@ export const markSeen = (image) => post('seen', { image }, { keepalive: true });
 /** @type {(image: string, views: number) => Promise<void>} */
 export const requestViews = (image, views) => post('request', { image, views });
 
-/** @type {(image: string, recipient: string) => Promise<string | null>} */
-export const grantView = (image, recipient) => post('give', { image, reader: recipient });
+/** @param {PhotoRef[]} photos */
+const imagesOf = (photos) => photos.map((photo) => photo.image);
 
-/** @type {(image: string, recipient: string) => Promise<string | null>} Returns a note about the photos that closed too. */
-export const revokeViews = (image, recipient) => post('take-back', { image, reader: recipient });
+/** @param {Terms} terms */
+const encodeTerms = ({ photos = [], keepLocation, ...others }) => ({ ...others, images: imagesOf(photos), keep_location: keepLocation });
 
-/** @type {(photo: OwnedPhoto) => Promise<{ who: string, at: number, leased: number | null }[]>} */
-export async function getViewHistory(photo) {
-  const histories = await Promise.all(photo.versions.map((version) => get('views', version)));
-  return histories.flat().sort((a, b) => b.at - a.at);
-}
+/** @type {(terms: Terms, task: number) => Promise<Report>} */
+export const share = (terms, task) => postJson('share', encodeTerms(terms), task);
+
+/** @type {(name: string, terms: Terms, task: number) => Promise<Report>} */
+export const editAlbum = (name, terms, task) => postJson('album', { name, ...encodeTerms(terms) }, task);
+
+/** @type {(image: string, holder: string) => Promise<Report>} */
+export const grantView = (image, holder) => postJson('give', { holder, images: [image] });
+
+/** @type {(photos: PhotoRef[], holder: Holder, task: number) => Promise<Report>} */
+export const giveBack = (photos, holder, task) => postJson('give-back', { holder: holder.id, images: imagesOf(photos) }, task);
+
+/** @type {(photos: PhotoRef[]) => Promise<string[]>} */
+export const getRelatedCopies = (photos) => postJson('related', imagesOf(photos));
+
+/** @type {(holder: Holder, photos: PhotoRef[] | null, task: number) => Promise<Report>} `null` ends everything. */
+export const revoke = (holder, photos, task) => postJson('revoke', { name: holder.name, images: photos && imagesOf(photos) }, task);
+
+/** @type {(number: number) => Promise<Report>} */
+export const withdrawLink = (number) => post('withdraw', { number });
+
+/** @type {(task: number) => Promise<{ done: number, total: number, isWaiting: boolean }>} */
+export const getProgress = (task) => get('progress', { task }).then(({ done, total, is_waiting: isWaiting }) => ({ done, total, isWaiting }));
+
+/** @type {(photo: OwnedPhoto) => Promise<{ viewer: string, at: number, leased: number | null }[]>} */
+export const getViewHistory = (photo) => postJson('views', photo.copies);
 
 /** @type {(number: number, views: number) => Promise<void>} */
 export const approveRequest = (number, views) => postJson('letters', { approve: { number, views } });
@@ -185,13 +261,6 @@ export const downloadOffer = (number) => post('fetch', { number });
 /** @type {(number: number) => Promise<number>} */
 export const getDownloadedBytes = (number) => get('fetch', { number });
 
-/** @type {(file: File, quotas: string, preview: string | undefined, keepLocation: boolean) => Promise<SharedImage>} */
-export const encryptAndOffer = (file, quotas, preview, keepLocation) =>
-  post('lock', { name: file.name, to: quotas, preview, keep_location: String(keepLocation) }, { body: file });
-
-/** @type {(source: File | OwnedPhoto) => Promise<number>} Resolves to a number for `createLink`. */
-export const stageLinkImage = (source) =>
-  (source instanceof File ? post('copy', { name: source.name }, { body: source }) : post('copy', { image: source.id }));
-
-/** @type {(staged: number[], terms: { name: string, views: number | null, days: number, title?: string, preview?: string }) => Promise<CreatedLink>} */
-export const createLink = (staged, terms) => postJson('link', { copies: staged, ...terms });
+/** @type {(file: File, terms: Terms) => Promise<Report & { image: string | null }>} */
+export const encryptAndOffer = (file, { to = '', preview, keepLocation = false, restore = false }) =>
+  post('lock', { name: file.name, to, preview, keep_location: String(keepLocation), restore: String(restore) }, { body: file });

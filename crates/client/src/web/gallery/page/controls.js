@@ -18,6 +18,9 @@ export const isolate = (name) => element('bdi', {}, name);
 /** @type {(label: string, input: HTMLElement) => HTMLElement} */
 export const field = (label, input) => element('label', { class: 'field' }, element('span', {}, label), input);
 
+/** @type {(input: HTMLElement, label: string) => HTMLElement} */
+export const checkbox = (input, label) => element('label', { class: 'check' }, input, isolate(label));
+
 /** @type {(...buttons: (Node | null)[]) => HTMLElement} */
 export const buttonRow = (...buttons) => element('div', { class: 'buttons' }, ...buttons);
 
@@ -51,13 +54,10 @@ export function actionButton(label, action, attributes = {}) {
   return button;
 }
 
-/** @param {string} text Text with commands in backticks. */
-const withCode = (text) => text.split(/`([^`]+)`/).map((part, index) => (index % 2 ? element('code', {}, part) : part));
-
 /** @param {string} message A message that may end with "; hint: " and a next step. */
 export function paragraph(message) {
   const [text, ...hints] = message.split('; hint: ');
-  return element('p', {}, text, ...hints.map((hint) => element('span', { class: 'hint' }, 'Hint: ', ...withCode(hint))));
+  return element('p', {}, text, ...hints.map((hint) => element('span', { class: 'hint' }, `Hint: ${hint}`)));
 }
 
 /** @param {import('./text.js').BatchReport} report */
@@ -75,7 +75,7 @@ export function reportElements(report) {
  */
 export function notify(message, tone = 'good', details = []) {
   const notice = byId('notice');
-  const area = document.querySelector('dialog[open] .status') ?? notice;
+  const area = [...document.querySelectorAll('dialog[open] .status')].pop() ?? notice;
   area.className = `status ${tone}`;
   area.replaceChildren(element('div', {}, message ? paragraph(message) : null, ...details));
   if (area !== notice) return;

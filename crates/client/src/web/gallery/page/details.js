@@ -1,16 +1,18 @@
 // @ts-check
 // The viewer's side panel: a photo's properties, its recipients and their permissions, and its view history.
-import { UNLIMITED_VIEWS, getViewHistory, grantView, requestViews, revokeViews } from './api.js';
+import { accessButtons, copyLinkButton, describeAccess, describeTimes, linkScope } from './access.js';
+import { openAddDialog } from './albums.js';
+import { UNLIMITED_VIEWS, getViewHistory, requestViews } from './api.js';
 import { element } from './common.js';
-import { actionButton, buttonRow, isolate, notify, paragraph, redraw, statusArea } from './controls.js';
-import { openLinkDialog } from './link_dialog.js';
-import { inbox, owned } from './store.js';
+import { actionButton, buttonRow, isolate, paragraph, redraw, statusArea } from './controls.js';
+import { openLinkDialog, openUserDialog } from './share_dialog.js';
+import { holderOf, inbox } from './store.js';
 import { describeError, formatTime, plural } from './text.js';
 
 /** @typedef {import('./api.js').Photo} Photo */
 /** @typedef {import('./api.js').OwnedPhoto} OwnedPhoto */
 /** @typedef {import('./api.js').ReceivedPhoto} ReceivedPhoto */
-/** @typedef {import('./api.js').Recipient} Recipient */
+/** @typedef {import('./api.js').Access} Access */
 
 export class DetailsPanel {
   /** @param {HTMLElement} parent */
@@ -51,25 +53,14 @@ export class DetailsPanel {
 
 /**
  * Whether the permission is in force, even if no views are left.
- * @param {ReceivedPhoto | Recipient} holder
+ * @param {ReceivedPhoto} photo
  */
-export function hasAccess(holder) {
-  const isInactiveLink = 'isLink' in holder && holder.isLink && !holder.link;
-  return Boolean(holder.balance && !holder.balance.is_revoked && !isInactiveLink);
-}
-
-/**
- * An unlimited link counts down like any other, so a balance near its start means unlimited.
- * @param {number} left
- */
-const isUnlimited = (left) => left > UNLIMITED_VIEWS / 2;
+export const hasAccess = ({ balance }) => Boolean(balance && !balance.is_revoked);
 
 /** @param {import('./api.js').ViewBalance} balance */
-function describeBalance({ granted, left, is_revoked: isRevoked }) {
+function describeBalance({ left, spent, leased, is_revoked: isRevoked }) {
   if (isRevoked) return 'Access revoked';
-  if (granted < UNLIMITED_VIEWS) return `${left} of ${plural(granted, 'view')} left`;
-  // An unlimited link may have been given a quota later.
-  return isUnlimited(left) ? 'Unlimited views' : `${plural(left, 'view')} left`;
+  return left > UNLIMITED_VIEWS / 2 ? 'Unlimited views' : `${left} of ${plural(left + spent + leased, 'view')} left`;
 }
 
 /** @type {(photo: Photo, first: Record<string, string | null>) => HTMLElement} Omits the properties without a value. */
@@ -77,7 +68,7 @@ function propertyList(photo, first) {
   const properties = {
     ...first,
     [photo.albums.length === 1 ? 'Album' : 'Albums']: photo.albums.join(', '),
-    Expires: photo.expires === null ? null : formatTime(photo.expires),
+    Expires: photo.isOwned || photo.expires === null ? null : formatTime(photo.expires),
     'Encrypted file': photo.file ?? 'Not on this computer',
   };
   const rows = Object.entries(properties).flatMap(([name, value]) => (value ? [element('dt', {}, name), element('dd', {}, isolate(value))] : []));
@@ -105,65 +96,41 @@ function receivedDetails(photo) {
 
 /** @param {OwnedPhoto} photo */
 function ownedDetails(photo) {
-  const recipients = photo.recipients.map((recipient) => recipientRow(photo, recipient));
-  const opened = photo.recipients.reduce((sum, { balance }) => sum + balance.spent + balance.leased, 0);
+  const rows = photo.access.map((access) => accessRow(photo, access));
+  const opened = photo.access.reduce((sum, { used }) => sum + used, 0);
+  const photos = [photo];
+  /** @type {(label: string, action: () => void) => HTMLElement} */
+  const button = (label, action) => actionButton(label, action, { class: 'main', 'data-key': label });
+  const actions = buttonRow(
+    button('Share', () => openUserDialog({ photos })),
+    button('Create link', () => openLinkDialog({ photos })),
+    button('Add to album', () => openAddDialog(photos)));
   return [
     propertyList(photo, {}),
     element('h3', {}, 'Shared with'),
-    recipients.length ? element('ul', {}, ...recipients) : element('p', { class: 'soft' }, 'Only you can open this photo.'),
-    photo.file ? actionButton('Create link', () => openLinkDialog([photo]), { class: 'main', 'data-key': 'link' }) : null,
+    rows.length ? element('ul', { class: 'access' }, ...rows) : element('p', { class: 'soft' }, 'Only you can open this photo.'),
+    photo.isShareable ? actions : element('p', { class: 'soft' }, 'To share this photo from here, add its latest version again.'),
     ...(opened ? [element('h3', {}, `Opened ${plural(opened, 'time')}`), viewHistory(photo)] : []),
   ];
 }
 
-/**
- * Describes what a link opens, since copying the URL of an album's link gives access to more than this photo.
- * @param {import('./api.js').ActiveLink} link
- */
-function linkScope({ album, images }) {
-  const photos = images > 1 ? `all ${plural(images, 'photo')}` : 'every photo';
-  if (album !== null) return { label: 'Copy album link', opens: `${photos} in the album ${album}` };
-  return images > 1 ? { label: `Copy link to ${plural(images, 'photo')}`, opens: photos } : { label: 'Copy link', opens: 'only this photo' };
-}
-
-/** @param {Recipient} recipient */
-function copyLinkButton({ id, link }) {
-  if (!link?.url) return null;
-  const [url, { label, opens }] = [link.url, linkScope(link)];
-  const copy = () => navigator.clipboard.writeText(url).then(() => notify(`Link copied. It opens ${opens}.`));
-  return actionButton(label, copy, { 'data-key': `copy ${id}` });
-}
-
-/** @type {(photo: OwnedPhoto, recipient: Recipient) => HTMLElement} */
-function recipientRow(photo, recipient) {
-  const { id, name, image, balance, isLink, link } = recipient;
-  const isInactiveLink = isLink && !link;
-  /** @type {(text: string, label: string, change: typeof grantView, result: string) => HTMLElement} */
-  const changeButton = (text, label, change, result) => actionButton(text, async () => {
-    const note = await change(image, id);
-    notify(note ? `${result} ${note}` : result);
-    await Promise.all([owned.refresh(), inbox.refresh()]);
-  }, { 'aria-label': label, 'data-key': `${text} ${image} ${id}` });
-  const canGrant = !isInactiveLink && !isUnlimited(balance.left);
-  const canRevoke = hasAccess(recipient) && balance.left > 0;
-  const kind = isLink ? element('span', { class: 'soft' }, isInactiveLink ? ' (inactive link)' : ' (share link)') : null;
-  const state = isInactiveLink ? `opened ${plural(balance.spent, 'time')}` : describeBalance(balance).toLowerCase();
-  const isOpenLink = link && hasAccess(recipient);
+/** @type {(photo: OwnedPhoto, access: Access) => HTMLElement} */
+function accessRow(photo, access) {
+  const holder = holderOf(access);
+  const kind = holder.link ? element('span', { class: 'soft' }, ' (link)') : null;
+  const isOpenLink = holder.link && access.state === 'open';
   return element('li', {},
-    element('p', {}, element('bdi', { class: 'name' }, name), kind, `: ${state}`),
-    isOpenLink ? element('p', { class: 'soft' }, `The link opens ${linkScope(link).opens}. Expires ${formatTime(link.until)}.`) : null,
-    buttonRow(
-      isOpenLink ? copyLinkButton(recipient) : null,
-      canGrant ? changeButton('+1 view', `Give ${name} one more view`, grantView, `${name} has one more view of ${photo.name}.`) : null,
-      canRevoke ? changeButton('Revoke', `Revoke access for ${name}`, revokeViews, `${name} can no longer open ${photo.name}.`) : null));
+    element('p', {}, element('bdi', { class: 'name' }, holder.name), kind, `: ${describeAccess(access)}`),
+    element('p', { class: 'soft' }, isOpenLink ? `The link opens ${linkScope(holder).opens}. ` : null, describeTimes(access)),
+    accessButtons(photo, access, isOpenLink ? copyLinkButton(holder) : null));
 }
 
 /** @param {OwnedPhoto} photo */
 function viewHistory(photo) {
   const list = element('ol');
   getViewHistory(photo).then(
-    (views) => list.append(...views.map(({ who, at, leased }) =>
-      element('li', {}, isolate(who), `, ${formatTime(at)}`, leased ? `: reserved ${plural(leased, 'view')} for offline use` : null))),
+    (views) => list.append(...views.map(({ viewer, at, leased }) =>
+      element('li', {}, isolate(viewer), `, ${formatTime(at)}`, leased ? `: reserved ${plural(leased, 'view')} for offline use` : null))),
     (error) => list.append(element('li', {}, paragraph(describeError(error)))));
   return list;
 }

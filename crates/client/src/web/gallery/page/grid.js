@@ -1,24 +1,31 @@
 // @ts-check
 // The photo grid: received photos, then the user's own, each grouped by album and filtered by the search field.
+import { namesWithAccess } from './access.js';
+import { findAlbum, nameRecipients, openAlbumDialog } from './albums.js';
 import { UNLIMITED_VIEWS } from './api.js';
 import { element } from './common.js';
-import { byId, isolate, redraw } from './controls.js';
+import { actionButton, buttonRow, byId, isolate, redraw } from './controls.js';
 import { openViewer } from './photo_viewer.js';
+import { isSelected, isSelecting, select, startSelection } from './selection.js';
 import { owned, received } from './store.js';
-import { compareNames, plural } from './text.js';
+import { compareNames, listNames, plural } from './text.js';
 import { createThumbnail } from './thumbnails.js';
 
 /** @typedef {import('./api.js').Photo} Photo */
-/** @typedef {{ album: string | null, owner: string | null, photos: Photo[] }} Group */
+/** @typedef {{ album: string | null, owner: string | null, isOwned: boolean, photos: Photo[] }} Group */
 
 /** Fewer photos need neither the search field nor the list of albums. */
 const MIN_SEARCHABLE_PHOTOS = 9;
+/** Drawing thousands of tiles after each letter would slow down typing. */
+const SEARCH_DELAY_MS = 120;
 const search = /** @type {HTMLInputElement} */ (byId('search'));
 
 /** @type {Map<string, HTMLElement>} Thumbnails by tile, reused so that a redraw does not flicker. */
 const thumbnails = new Map();
 /** While the viewer covers the grid, redrawing would only slow down browsing. */
 let isCovered = false;
+/** @type {{ album: string | null, id: string } | null} Where a range that is selected with Shift starts. */
+let anchor = null;
 
 /** @param {Photo} photo */
 const dayOf = (photo) => new Date(photo.modifiedAt ?? 0).setHours(0, 0, 0, 0);
@@ -26,34 +33,37 @@ const dayOf = (photo) => new Date(photo.modifiedAt ?? 0).setHours(0, 0, 0, 0);
 /**
  * Returns the photos outside albums, newest day first, followed by the albums in natural order.
  * @param {Photo[]} photos
+ * @param {string[]} ownAlbums These get a group even if they are empty.
+ * @returns {Group[]}
  */
-function groupByAlbum(photos) {
+function groupByAlbum(photos, ownAlbums) {
   /** @type {Map<string, Group>} */
-  const albums = new Map();
+  const albums = new Map(ownAlbums.map((album) => [JSON.stringify([album, null]), { album, owner: null, isOwned: true, photos: [] }]));
   const sorted = [...photos].sort((a, b) => compareNames(a.name, b.name));
   for (const photo of sorted) {
     for (const album of photo.albums) {
       const owner = photo.isOwned ? null : photo.owner;
       const key = JSON.stringify([album, owner]);
-      if (!albums.has(key)) albums.set(key, { album, owner, photos: [] });
+      if (!albums.has(key)) albums.set(key, { album, owner, isOwned: photo.isOwned, photos: [] });
       albums.get(key)?.photos.push(photo);
     }
   }
   const loose = sorted.filter((photo) => !photo.albums.length).sort((a, b) => dayOf(b) - dayOf(a));
   const groups = [...albums.values()].sort((a, b) => compareNames(a.album ?? '', b.album ?? ''));
-  return loose.length ? [{ album: null, owner: null, photos: loose }, ...groups] : groups;
+  return loose.length ? [{ album: null, owner: null, isOwned: loose[0].isOwned, photos: loose }, ...groups] : groups;
 }
 
 /** @type {(photo: Photo, words: string[]) => boolean} */
 function matches(photo, words) {
-  const people = photo.isOwned ? photo.recipients.map((recipient) => recipient.name) : [photo.owner];
+  if (!words.length) return true;
+  const people = photo.isOwned ? namesWithAccess(photo) : [photo.owner];
   const text = [photo.name, ...photo.albums, ...people].join(' ').toLowerCase();
   return words.every((word) => text.includes(word));
 }
 
 /** @param {Photo} photo */
 function badgeText(photo) {
-  if (photo.isOwned) return null;
+  if (photo.isOwned) return listNames(namesWithAccess(photo)) || null;
   if (photo.isPending) return 'Free to reopen';
   if (!photo.balance || photo.balance.is_revoked) return 'No access';
   if (photo.balance.granted >= UNLIMITED_VIEWS) return null;
@@ -74,27 +84,101 @@ function tile(group, index) {
     drawGrid();
     thumbnails.get(keyOf(last))?.parentElement?.focus();
   };
-  const onclick = () => {
+  /** @param {MouseEvent} event */
+  const onclick = (event) => {
+    if (photo.isOwned && (isSelecting() || event.ctrlKey || event.metaKey || event.shiftKey)) return toggle(group, index, event.shiftKey);
     isCovered = true;
-    openViewer(group.photos, index, onClose);
+    return openViewer(group.photos, index, onClose);
   };
   const attributes = {
     type: 'button',
     class: 'tile',
-    'aria-label': `Open ${photo.name}${badge ? `, ${badge}` : ''}`,
+    // Tab leaves a group, and the arrow keys move within it.
+    tabindex: index === 0 ? 0 : -1,
+    'aria-label': `Open ${photo.name}${badge && !photo.isOwned ? `, ${badge}` : ''}`,
     'data-key': keyOf(photo),
+    'data-id': photo.id,
+    'data-name': photo.name,
     onclick,
   };
-  return element('button', attributes, thumbnail, element('bdi', { class: 'name' }, photo.name), badge && element('span', { class: 'badge' }, badge));
+  return element('button', attributes, thumbnail, element('bdi', { class: 'name' }, photo.name), badge && element('bdi', { class: 'badge' }, badge));
+}
+
+/** @type {(group: Group, index: number, isRange: boolean) => void} */
+function toggle({ album, photos }, index, isRange) {
+  const start = isRange && isSelecting() && anchor?.album === album ? photos.findIndex((photo) => photo.id === anchor?.id) : -1;
+  if (start >= 0) return select(photos.slice(Math.min(start, index), Math.max(start, index) + 1), true, album);
+  anchor = { album, id: photos[index].id };
+  return select([photos[index]], !isSelected(photos[index].id), album);
+}
+
+/** @type {(group: Group, event: KeyboardEvent) => void} */
+function handleKey(group, event) {
+  const grid = /** @type {HTMLElement} */ (event.currentTarget);
+  const tiles = /** @type {HTMLElement[]} */ ([...grid.children]);
+  const index = tiles.findIndex((other) => other === event.target);
+  const columns = getComputedStyle(grid).gridTemplateColumns.split(' ').length;
+  /** @type {Record<string, number | undefined>} */
+  const steps = { ArrowLeft: -1, ArrowRight: 1, ArrowUp: -columns, ArrowDown: columns, Home: -tiles.length, End: tiles.length };
+  const step = event.altKey ? undefined : steps[event.key];
+  if (step !== undefined) {
+    const next = Math.max(0, Math.min(tiles.length - 1, index + step));
+    tiles[next].focus();
+    if (event.shiftKey && group.isOwned) select(group.photos.slice(Math.min(index, next), Math.max(index, next) + 1), true, group.album);
+  } else if (group.isOwned && event.key === ' ') {
+    if (!event.repeat) toggle(group, index, event.shiftKey);
+  } else if (group.isOwned && event.key === 'a' && (event.ctrlKey || event.metaKey)) {
+    select(group.photos, true, group.album);
+  } else {
+    return;
+  }
+  event.preventDefault();
+}
+
+/** @param {FocusEvent} event Makes Tab leave a group from the tile that has the focus, and return to it. */
+function moveTabStop({ target, currentTarget }) {
+  if (!(target instanceof HTMLElement && currentTarget instanceof HTMLElement)) return;
+  currentTarget.querySelector('[tabindex="0"]')?.setAttribute('tabindex', '-1');
+  target.tabIndex = 0;
 }
 
 /** @param {Group} group */
 function groupElement(group) {
-  const { album, owner, photos } = group;
-  const summary = element('span', { class: 'soft' }, plural(photos.length, 'photo'), owner && ' from ', owner && isolate(owner));
+  const { album, owner, isOwned, photos } = group;
+  const ownAlbum = isOwned && album !== null ? findAlbum(album) : undefined;
+  const sharing = ownAlbum?.recipients.length ? isolate(`, shared with ${nameRecipients(ownAlbum)}`) : null;
+  const summary = element('span', { class: 'soft' }, plural(photos.length, 'photo'), owner && ' from ', owner && isolate(owner), sharing);
+  /** @type {(text: string, label: string, action: () => void) => HTMLElement} */
+  const button = (text, label, action) => actionButton(text, action, { 'aria-label': label, 'data-key': label });
+  const selectAll = () => select(photos, !photos.every((photo) => isSelected(photo.id)), album);
+  const heading = element('div', { class: 'heading' },
+    element('h3', {}, isolate(album ?? 'Not in an album'), ' ', summary),
+    buttonRow(
+      isOwned && photos.length ? button('Select all', `Select all ${album === null ? 'without an album' : `in ${album}`}`, selectAll) : null,
+      ownAlbum ? button('Share album', `Share album ${album}`, () => openAlbumDialog(ownAlbum.name)) : null));
+  const listeners = {
+    onkeydown: (/** @type {KeyboardEvent} */ event) => handleKey(group, event),
+    // Firefox clicks a button when Space is released.
+    onkeyup: (/** @type {KeyboardEvent} */ event) => isOwned && event.key === ' ' && event.preventDefault(),
+    onfocusin: moveTabStop,
+  };
   return element('div', { class: 'group' },
-    album === null ? null : element('h3', {}, isolate(album), ' ', summary),
-    element('div', { class: 'tiles' }, ...photos.map((_, index) => tile(group, index))));
+    album === null && !isOwned ? null : heading,
+    element('div', { class: 'tiles', ...listeners }, ...photos.map((_, index) => tile(group, index))));
+}
+
+/** Turns the user's own tiles into checkboxes while photos are being selected. */
+function markSelection() {
+  if (!isSelecting()) anchor = null;
+  for (const own of /** @type {NodeListOf<HTMLElement>} */ (document.querySelectorAll('#owned .tile'))) {
+    const { id = '', name = '' } = own.dataset;
+    const checked = isSelecting() ? String(isSelected(id)) : null;
+    if (own.getAttribute('aria-checked') === checked) continue;
+    own.setAttribute('role', checked === null ? 'button' : 'checkbox');
+    own.setAttribute('aria-label', checked === null ? `Open ${name}` : name);
+    if (checked === null) own.removeAttribute('aria-checked');
+    else own.setAttribute('aria-checked', checked);
+  }
 }
 
 /** @type {(label: string, target: HTMLElement) => HTMLElement} */
@@ -106,25 +190,26 @@ function jumpButton(label, target) {
   return element('button', { type: 'button', 'data-key': label, onclick }, isolate(label));
 }
 
-/** @type {(id: string, title: string, photos: Photo[]) => { section: HTMLElement, jumps: HTMLElement[] }} */
-function photoSection(id, title, photos) {
-  const groups = groupByAlbum(photos);
+/** @type {(id: string, title: string, groups: Group[]) => { section: HTMLElement, jumps: HTMLElement[] }} */
+function photoSection(id, title, groups) {
   const elements = groups.map(groupElement);
   const section = element('section', { id, 'aria-label': title }, element('h2', {}, title), ...elements);
   const albumJumps = groups.flatMap(({ album }, index) => (album === null ? [] : jumpButton(album, elements[index])));
   return { section, jumps: groups[0].album === null ? [jumpButton(title, section), ...albumJumps] : albumJumps };
 }
 
-function drawGrid() {
-  if (isCovered) return;
+export function drawGrid() {
+  if (isCovered || byId('library').hidden) return;
   const words = search.value.toLowerCase().split(' ').filter(Boolean);
   /** @type {[string, string, Photo[]][]} */
-  const sources = [['received', 'Shared with you', received.value ?? []], ['owned', 'Your photos', owned.value ?? []]];
+  const sources = [['received', 'Shared with you', received.value ?? []], ['owned', 'Your photos', owned.value?.photos ?? []]];
   const sections = sources.flatMap(([id, title, photos]) => {
-    const found = photos.filter((photo) => matches(photo, words));
-    return found.length ? photoSection(id, title, found) : [];
+    const ownAlbums = id === 'owned' && !words.length ? owned.value?.albums ?? [] : [];
+    const groups = groupByAlbum(photos.filter((photo) => matches(photo, words)), ownAlbums.map((album) => album.name));
+    return groups.length ? photoSection(id, title, groups) : [];
   });
   redraw(byId('photos'), sections.map(({ section }) => section));
+  markSelection();
 
   const isSearchable = sources.flatMap(([, , photos]) => photos).length >= MIN_SEARCHABLE_PHOTOS;
   const jumps = sections.flatMap((section) => section.jumps);
@@ -134,7 +219,12 @@ function drawGrid() {
 }
 
 export function startGrid() {
+  startSelection(markSelection);
   received.subscribe(drawGrid);
   owned.subscribe(drawGrid);
-  search.addEventListener('input', drawGrid);
+  let timer = 0;
+  search.addEventListener('input', () => {
+    clearTimeout(timer);
+    timer = setTimeout(drawGrid, SEARCH_DELAY_MS);
+  });
 }

@@ -1,9 +1,10 @@
 // @ts-check
 // The inbox (incoming view requests and offers), and the outgoing ones that have no reply yet.
-import { UNLIMITED_VIEWS, approveRequest, closeInboxItem, downloadOffer, getDownloadedBytes, revokeViews } from './api.js';
+import { UNLIMITED_VIEWS, approveRequest, closeInboxItem, downloadOffer, getDownloadedBytes } from './api.js';
 import { element } from './common.js';
 import { actionButton, buttonRow, byId, isolate, notify, redraw, reportElements } from './controls.js';
-import { inbox, received, refreshAll } from './store.js';
+import { confirmRevoke } from './ending.js';
+import { inbox, owned, received, refreshAll } from './store.js';
 import { BatchReport, compareNames, formatTime, listNames, plural } from './text.js';
 import { createThumbnail } from './thumbnails.js';
 
@@ -22,6 +23,8 @@ const expandedLists = new Set();
 const enteredViews = new Map();
 /** @type {Map<number, HTMLProgressElement>} The running downloads. */
 const progressBars = new Map();
+/** @type {Set<number>} The offers that were accepted without asking. */
+const repeatedOffers = new Set();
 let isDownloadingAll = false;
 let outgoingRequestCount = 0;
 
@@ -98,9 +101,9 @@ function offerRow(offer) {
   const downloadOne = async () => {
     if (isDownloadingAll || progressBars.has(number)) return;
     notify(`Downloading ${offer.name} from ${sender}…`, 'busy');
-    const file = await download(offer);
+    await download(offer);
     await refreshAfterDownload();
-    notify(`Downloaded ${file}. No views were used.`);
+    notify(`Downloaded ${offer.name}. No views were used.`);
   };
   return element('li', { id: `offer-${number}` },
     createThumbnail(offer.previewPath),
@@ -147,11 +150,30 @@ function outgoingRow(item) {
   const { number, isOffer, image, recipient } = item;
   const headline = isOffer ? [isolate(recipient?.name ?? 'The recipient'), ' has not downloaded '] : [`You requested ${plural(item.views, 'view')} of `];
   const withdraw = async () => {
+    if (isOffer) await owned.refresh();
+    if (isOffer && owned.error) throw owned.error;
+    const photo = owned.value?.photos.find(({ copies }) => copies.includes(image));
+    const holder = isOffer && recipient && owned.value?.holders[recipient.id];
     // The recipient may have the file from another source, so the views are revoked with the offer.
-    if (isOffer && recipient) await revokeViews(image, recipient.id);
+    if (photo && holder) return confirmRevoke([photo], [holder], () => closeInboxItem(number));
     await closeInboxItem(number);
+    notify('Withdrawn.');
+    return refreshAll();
   };
-  return element('li', {}, rowText([...headline, photoName(item)], `Expires ${formatTime(item.expires)}`), replyButton(item, 'Withdraw', withdraw, 'Withdrawn.'));
+  const button = actionButton('Withdraw', withdraw, { 'data-key': `Withdraw ${number}` });
+  return element('li', {}, rowText([...headline, photoName(item)], `Expires ${formatTime(item.expires)}`), button);
+}
+
+/** A photo that is offered again, e.g. in a new album, needs no download. Accepting it updates its albums. */
+async function acceptRepeatedOffers() {
+  const images = new Set(received.value?.map((photo) => photo.image));
+  const incoming = (inbox.value?.items ?? []).filter((item) => item.isOffer && !item.isOutgoing);
+  const repeated = incoming.filter((offer) => images.has(offer.image) && !repeatedOffers.has(offer.number));
+  if (!repeated.length) return;
+  for (const offer of repeated) repeatedOffers.add(offer.number);
+  // An offer that fails stays in the inbox.
+  for (const offer of repeated) await downloadOffer(offer.number).catch(() => {});
+  await refreshAfterDownload();
 }
 
 function drawInbox() {
@@ -181,4 +203,6 @@ function refreshAfterReply() {
 export function startInbox() {
   inbox.subscribe(refreshAfterReply);
   inbox.subscribe(drawInbox);
+  inbox.subscribe(acceptRepeatedOffers);
+  received.subscribe(acceptRepeatedOffers);
 }

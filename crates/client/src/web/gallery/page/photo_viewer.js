@@ -1,10 +1,11 @@
 // @ts-check
 // Displays photos in the viewer. Opening a received photo spends a view, so it needs the user's consent.
+import { namesWithAccess } from './access.js';
 import { UNLIMITED_VIEWS, markSeen, openImage } from './api.js';
 import { element } from './common.js';
 import { isolate, paragraph } from './controls.js';
 import { DetailsPanel, hasAccess, requestViewsButton } from './details.js';
-import { owned, received } from './store.js';
+import { holderOf, owned, received } from './store.js';
 import { describeError, listNames, plural } from './text.js';
 import { loadPreview } from './thumbnails.js';
 import { Viewer } from './viewer.js';
@@ -66,9 +67,10 @@ function evict(id) {
 /** Replaces the browsed photos with their reloaded versions. */
 function syncPhotos() {
   if (!viewer.isOpen) return;
-  const current = new Map([...(received.value ?? []), ...(owned.value ?? [])].map((photo) => [photo.id, photo]));
+  const current = new Map([...(received.value ?? []), ...(owned.value?.photos ?? [])].map((photo) => [photo.id, photo]));
   const before = photos[viewer.index];
-  photos = photos.map((photo) => current.get(photo.id) ?? photo);
+  // A photo that has left the list has no access any more.
+  photos = photos.map((photo) => current.get(photo.id) ?? (photo.isOwned ? { ...photo, access: [] } : photo));
   const after = photos[viewer.index];
   if (JSON.stringify(before) === JSON.stringify(after)) return;
   if (!after.isOwned && !originals.has(after.id)) viewer.refresh();
@@ -87,7 +89,7 @@ async function renderSlide(index, slide) {
   showPreview(photo, slide);
   if (originals.has(photo.id)) return showOriginal(photo, slide);
   if (photo.isOwned && !photo.file) {
-    const isOnlyInLinks = photo.recipients.length > 0 && photo.recipients.every((recipient) => recipient.isLink);
+    const isOnlyInLinks = photo.access.length > 0 && photo.access.every((access) => holderOf(access).link);
     const reason = isOnlyInLinks ? 'share links keep no encrypted file on this computer' : 'its encrypted file is not on this computer';
     return slide.setCaption(`This photo cannot be opened here, because ${reason}.`);
   }
@@ -146,7 +148,7 @@ function askForConsent(photo, slide) {
  */
 function openOriginal(photo) {
   if (originals.size === MAX_CACHED_ORIGINALS) evict(originals.keys().next().value);
-  const original = openImage(photo.id).then(({ content, fileName, viewsLeft }) => {
+  const original = openImage(photo.image).then(({ content, fileName, viewsLeft }) => {
     updateReceived(photo, ({ balance }) => ({ isPending: true, wasDenied: false, balance: balance && { ...balance, left: viewsLeft } }));
     return { url: URL.createObjectURL(content), fileName, isSeen: false };
   });
@@ -175,15 +177,15 @@ function confirmSeen(photo, original) {
   original.isSeen = true;
   updateReceived(photo, () => ({ isPending: false }));
   // If the request fails, the view stays pending, which costs the user nothing.
-  const request = markSeen(photo.id).catch(() => {});
+  const request = markSeen(photo.image).catch(() => {});
   if (!photo.isOwned) requests.push(request);
 }
 
 /** @param {Photo} photo */
 function caption(photo) {
   if (!photo.isOwned) return photo.balance && photo.balance.granted < UNLIMITED_VIEWS ? `${plural(photo.balance.left, 'view')} left` : '';
-  const names = new Set(photo.recipients.filter(hasAccess).map((recipient) => recipient.name));
-  return names.size ? `Shared with ${listNames([...names])}` : '';
+  const names = namesWithAccess(photo);
+  return names.length ? `Shared with ${listNames(names)}` : '';
 }
 
 /** @type {(photo: Photo, slide: Slide) => Promise<void>} */

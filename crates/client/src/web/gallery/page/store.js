@@ -1,6 +1,10 @@
 // @ts-check
 // The page's copy of the server's state.
-import { getInbox, listOwned, listReceived } from './api.js';
+import { getInbox, getLibrary, listReceived } from './api.js';
+import { element } from './common.js';
+import { byId, paragraph } from './controls.js';
+
+/** @typedef {import('./api.js').Access} Access */
 
 /** The number of received photos that are displayed before the full list arrives. */
 const FIRST_SCREEN_PHOTOS = 48;
@@ -56,17 +60,35 @@ class Resource {
   }
 }
 
+/** The server reports some warnings only once, so they are displayed even if their response is discarded. */
+async function loadLibrary(isQuick = false) {
+  const library = await getLibrary(isQuick);
+  if (library.warnings.length) {
+    byId('record-warnings').replaceChildren(element('div', {}, ...library.warnings.map((warning) => paragraph(`Warning: ${warning}`))));
+  }
+  return library;
+}
+
 export const inbox = new Resource(getInbox);
 export const received = new Resource(listReceived);
-export const owned = new Resource(listOwned);
+export const owned = new Resource(loadLibrary);
 export const resources = [inbox, received, owned];
+
+/** @param {Access} access */
+export const holderOf = (access) => /** @type {import('./api.js').Library} */ (owned.value).holders[access.holder];
+
+/** @param {Access} access Whether the permission is in force, even if no views are left. */
+export const isActive = ({ state }) => state === 'open' || state === 'used_up';
 
 export const refreshAll = () => Promise.all(resources.map((resource) => resource.refresh()));
 
 /** Resolves after the first load. While the page is visible, keeps polling the inbox and whatever failed to load. */
 export async function startLoading() {
   inbox.refresh();
-  await listReceived(FIRST_SCREEN_PHOTOS).then((photos) => received.set(photos), () => {});
+  await Promise.allSettled([
+    loadLibrary(true).then((library) => owned.set(library)),
+    listReceived(FIRST_SCREEN_PHOTOS).then((photos) => received.set(photos)),
+  ]);
   setInterval(() => {
     const due = resources.filter((resource) => !resource.loading && (resource === inbox || resource.error));
     if (!document.hidden) due.forEach((resource) => resource.refresh());

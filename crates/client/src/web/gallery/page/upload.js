@@ -1,69 +1,95 @@
 // @ts-check
-// Adds photos: the file picker, drag and drop, and the dialog that encrypts and offers the files.
-import { UNLIMITED_VIEWS, encryptAndOffer } from './api.js';
+// Adds photos: the file picker, drag and drop, and the dialog that encrypts the files and says who gets them.
+import { showSummary } from './actions.js';
+import { AlbumField, addToAlbum } from './albums.js';
+import { encryptAndOffer } from './api.js';
 import { element } from './common.js';
-import { actionButton, buttonRow, byId, field, isolate, notify, previewSelect, reportElements, statusArea } from './controls.js';
-import { openLinkDialog } from './link_dialog.js';
+import { actionButton, byId, checkbox, field, isolate, notify } from './controls.js';
+import { FormDialog } from './dialog.js';
+import { UserFields, openLinkDialog } from './share_dialog.js';
 import { inbox, refreshAll } from './store.js';
-import { BatchReport, listNames, plural } from './text.js';
+import { BatchReport, describeError, joinNames, listNames, namePhotos, plural } from './text.js';
 
-/** @typedef {{ recipients: string[], views: string, preview?: string, keepLocation: boolean }} Terms */
+/** @typedef {import('./api.js').Terms} Terms */
 
-const dialog = /** @type {HTMLDialogElement} */ (byId('upload-dialog'));
+/** @type {FormDialog | null} */
+let lastDialog = null;
 
 /** @param {number} bytes */
 const mebibytes = (bytes) => `${(bytes / 2 ** 20).toFixed()} MiB`;
 
 /** @param {File[]} files */
 function openUploadDialog(files) {
-  const recipients = element('input', { placeholder: 'bob, carol', autocapitalize: 'none', autocomplete: 'off', spellcheck: 'false' });
-  const views = element('input', { type: 'number', min: 1, max: UNLIMITED_VIEWS, value: 1, required: true });
-  const preview = previewSelect('blurred');
-  const keepLocation = element('input', { type: 'checkbox' });
-  const [title, names] = [element('h2', { id: 'upload-title' }), element('p', { class: 'soft' })];
+  lastDialog?.close();
+  const dialog = new FormDialog('upload-dialog');
+  lastDialog = dialog;
+  const users = new UserFields();
+  const album = new AlbumField();
+  const names = element('p', { class: 'soft' });
   const showFiles = () => {
-    title.textContent = `Add ${plural(files.length, 'photo')}`;
+    dialog.title.textContent = `Add ${plural(files.length, 'photo')}`;
     names.replaceChildren(isolate(listNames(files.map((file) => file.name))));
   };
 
-  const encrypt = async () => {
-    if (!form.reportValidity()) return;
-    const terms = {
-      recipients: recipients.value.split(/[,;]/).map((name) => name.trim()).filter(Boolean),
-      views: views.value,
-      preview: preview.value || undefined,
-      keepLocation: keepLocation.checked,
-    };
-    const isWanted = () => dialog.open && form.isConnected;
-    const { summary, report, failed } = await encryptFiles(files, terms, isWanted);
-    if (failed.length) {
-      // The files that failed stay selected, so that the user can correct a recipient and retry.
-      files = failed;
-      showFiles();
-    } else if (isWanted()) {
-      dialog.close();
-    }
-    notify(summary, report.tone, reportElements(report));
+  /** @type {(batch: File[], terms: Terms, recipients: string[]) => Promise<void>} */
+  const addAndShare = async (batch, terms, recipients) => {
+    const wasOpen = dialog.isOpen;
+    const { photos, report, failed, withheld } = await encryptFiles(batch, terms, () => dialog.isOpen || !wasOpen);
+    // The files that failed stay selected, so that the user can correct a recipient and retry.
+    files = failed;
+    if (failed.length) showFiles();
+    else dialog.close();
+    const served = recipients.filter((recipient) => report.countDelivered(batch.length, recipient) > 0);
+    const offered = served.length ? ` and offered to ${joinNames(served)}` : '';
+    const summary = `${namePhotos(photos)} ${photos.length === 1 ? 'was' : 'were'} added${offered}.${report.locationNote}`;
+    const repeat = () => addAndShare(withheld, { ...terms, restore: true }, recipients);
+    showSummary(photos.length ? summary : '', report, { label: 'Give back and share', repeat });
     await refreshAll();
   };
-  const submit = actionButton('Encrypt', encrypt, { type: 'submit', class: 'main' });
-  recipients.addEventListener('input', () => submit.replaceChildren(recipients.value.trim() ? 'Encrypt and share' : 'Encrypt'));
-  const createLink = () => {
-    dialog.close();
-    openLinkDialog(files, { recipient: recipients.value, views: views.value });
+  const add = async () => {
+    const terms = { to: users.quotas, preview: users.preview.value || undefined, keepLocation: users.keepLocation.checked };
+    if (!album.name) return addAndShare(files, terms, users.recipients);
+    const [name, albumTerms] = [album.name, album.existing ? {} : terms];
+    const { photos, report } = await encryptFiles(files, {}, () => dialog.isOpen);
+    if (photos.length && dialog.isOpen && !report.isStopped) return addToAlbum(name, { ...albumTerms, photos }, dialog, report);
+    showSummary('', report);
+    return refreshAll();
   };
-  const form = element('form', { onsubmit: (/** @type {Event} */ event) => event.preventDefault() },
-    title,
+  const createLink = async () => {
+    const { photos, report } = await encryptFiles(files, {}, () => dialog.isOpen);
+    await refreshAll();
+    if (photos.length && dialog.isOpen && !report.isStopped) {
+      dialog.close();
+      openLinkDialog({ photos }, { name: users.names.value, views: users.views.value });
+    }
+    if (report.tone !== 'good') showSummary('', report);
+  };
+
+  const submit = dialog.submitButton('Add', add);
+  const linkButton = actionButton('Add and create link', createLink);
+  const userSettings = element('div', { class: 'settings' },
+    field('Recipients (registered users, optional)', users.names),
+    element('div', { class: 'fields' }, field('Views per photo', users.views), field('Preview', users.preview)),
+    checkbox(users.keepLocation, 'Let these recipients see where the photos were taken'));
+  const update = () => {
+    // An existing album has its own recipients. Another one would get all of its photos.
+    userSettings.hidden = Boolean(album.existing);
+    linkButton.hidden = Boolean(album.name);
+    const recipientCount = album.existing?.recipients.length ?? users.recipients.length;
+    submit.replaceChildren(recipientCount ? 'Add and share' : 'Add');
+  };
+  dialog.form.addEventListener('input', update);
+  dialog.show([], [
     names,
-    field('Recipients (registered users, optional)', recipients),
-    element('div', { class: 'fields' }, field('Views per photo', views), field('Preview', preview)),
-    element('label', { class: 'check' }, keepLocation, 'Let these recipients see where the photos were taken'),
-    statusArea(),
-    buttonRow(submit, actionButton('Create link', createLink), actionButton('Cancel', () => dialog.close())));
+    userSettings,
+    users.suggestions,
+    field('Album (new or existing, optional)', album.input),
+    album.suggestions,
+    album.note,
+  ], [submit, linkButton]);
   showFiles();
-  dialog.replaceChildren(form);
-  if (!dialog.open) dialog.showModal();
-  recipients.focus();
+  update();
+  users.names.focus();
 }
 
 /**
@@ -71,35 +97,31 @@ function openUploadDialog(files) {
  * @param {Terms} terms
  * @param {() => boolean} isWanted False once the user has closed the dialog, which skips the remaining files.
  */
-async function encryptFiles(files, { recipients, views, preview, keepLocation }, isWanted) {
-  // As on the command line, `bob=3` sets one recipient's quota.
-  const quotas = recipients.map((recipient) => (recipient.includes('=') ? recipient : `${recipient}=${views}`)).join(',');
+async function encryptFiles(files, terms, isWanted) {
   const maxBytes = inbox.value?.maxImageBytes ?? Infinity;
-  const report = new BatchReport('encrypted');
-  const encrypted = [];
-  const failed = [];
+  const report = new BatchReport('added');
+  /** @type {{ photos: import('./api.js').PhotoRef[], failed: File[], withheld: File[] }} */
+  const { photos, failed, withheld } = { photos: [], failed: [], withheld: [] };
   for (const [index, file] of files.entries()) {
     if (!isWanted()) break;
-    notify(`Encrypting ${file.name}${files.length > 1 ? ` (${index + 1} of ${files.length})` : ''}…`, 'busy');
-    try {
-      if (file.size > maxBytes) throw new Error(`the file is ${mebibytes(file.size)}, but the limit is ${mebibytes(maxBytes)}`);
-      const result = await encryptAndOffer(file, quotas, preview, keepLocation);
-      encrypted.push({ name: file.name, ...result });
-      report.addWarnings(result.warnings);
-    } catch (error) {
+    const bar = element('progress', { max: files.length, value: index, 'aria-label': 'Encrypting' });
+    notify(`Encrypting ${file.name}${files.length > 1 ? ` (${index + 1} of ${files.length})` : ''}…`, 'busy', [bar]);
+    if (file.size > maxBytes) {
+      report.addFailure(file.name, `the file is ${mebibytes(file.size)}, but the limit is ${mebibytes(maxBytes)}`);
       failed.push(file);
-      report.addFailure(file.name, error);
+      continue;
     }
+    const result = await encryptAndOffer(file, terms).catch((error) => report.stop(describeError(error)));
+    if (result) report.add(result);
+    if (!result || report.isStopped) {
+      failed.push(...files.slice(index));
+      break;
+    }
+    if (result.failures.length) failed.push(file);
+    else if (result.image) photos.push({ name: file.name, image: result.image, isShareable: true });
+    if (result.withheld.length) withheld.push(file);
   }
-  const isOffered = recipients.length > 0 && encrypted.every((result) => result.is_offered);
-  const offered = isOffered ? ` and offered to ${recipients.map((recipient) => recipient.split('=')[0]).join(' and ')}` : '';
-  const [first] = encrypted;
-  const subject = encrypted.length === 1
-    ? `${first.name} was ${first.already_encrypted ? 'already ' : ''}encrypted as ${first.file}`
-    : `${encrypted.length} photos were encrypted`;
-  const cleaned = encrypted.filter((result) => result.location_removed).length;
-  const locations = cleaned ? ` The location was removed from ${plural(cleaned, 'photo')}.` : '';
-  return { summary: first ? `${subject}${offered}.${locations}` : '', report, failed };
+  return { photos, report, failed, withheld };
 }
 
 export function startUploads() {
