@@ -8,7 +8,8 @@
 //! | Read and write keys | [`Cluster::get_key`], [`Cluster::write`] |
 //! | Follow elections and node states | [`ClusterObserver`] |
 //! | Act as a user | [`UserSession::connect`], or [`register`] for a new one |
-//! | Share images with view quotas | [`UserSession::share`], [`fetch`] |
+//! | Share images with view quotas | [`UserSession::share`] |
+//! | [Receive and open images](#receiving) | [`UserSession::inbox`], [`fetch`], [`UserSession::open_image`] |
 //! | Edit an album | [`UserSession::edit_album`] |
 //! | See what someone can open, and take it away | [`UserSession::open_photos`], [`UserSession::revoke`], [`UserSession::revoke_all`] |
 //! | Encrypt and decrypt without a cluster | [`encrypt_image`], [`decrypt_image`] |
@@ -54,6 +55,29 @@
 //!
 //! ```no_run
 #![doc = include_str!("../examples/album.rs")]
+//! ```
+//!
+//! # Receiving
+//!
+//! ```no_run
+//! use std::{fs, ops::ControlFlow, path::Path};
+//!
+//! use image_cloud::{ImageSizeLimits, IncomingOffer, P2pHttpClients, SealedImageFile, UserSession, fetch};
+//!
+//! # async fn receive() -> Result<(), Box<dyn std::error::Error>> {
+//! let session = UserSession::connect("bob").await?;
+//! let clients = P2pHttpClients::default();
+//! for item in session.inbox().await? {
+//!     let Ok(offer) = IncomingOffer::from_inbox_item(&item, session.signer().user) else { continue };
+//!     let path = fetch(&session, &clients, &offer, Path::new("."), &|_bytes| ControlFlow::Continue(())).await?;
+//!     let file = SealedImageFile::parse(fs::read(&path)?.into(), ImageSizeLimits::default())?;
+//!     // This spends a view, or fails if none is left.
+//!     let opened = session.open_image(&file).await?;
+//!     println!("{} holds {} bytes", path.display(), opened.original.len());
+//!     opened.close()?;
+//! }
+//! # Ok(())
+//! # }
 //! ```
 //!
 //! # Stability

@@ -55,8 +55,8 @@ impl P2pHttpClients {
     }
 }
 
-/// Downloads an offered image into `directory` and returns its path. An interrupted download leaves a partial file,
-/// which the next call resumes. `progress` receives the byte count and can cancel the download.
+/// Downloads an offered image into an existing `directory`, and returns its path. An interrupted download leaves a partial
+/// file, which the next call resumes. `progress` receives the byte count and can cancel the download.
 pub async fn fetch(
     session: &UserSession,
     clients: &P2pHttpClients,

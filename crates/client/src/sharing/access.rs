@@ -20,7 +20,7 @@ use crate::selection::configured_limits;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct OpenPhoto {
-    /// The original's file name.
+    /// The original's file name. If only links have the photo, it is the name that their visitors see.
     pub name: String,
     /// The encrypted image, for [`UserSession::revoke_images`].
     pub image: ImageId,
@@ -48,7 +48,7 @@ pub struct RevokeOutcome {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ClosedPhoto {
-    /// The original's file name.
+    /// The original's file name. If only links have the photo, it is the name that their visitors see.
     pub name: String,
     pub image: ImageId,
     /// The number of the share link that opened the photo, or `None` if the user did.
@@ -80,7 +80,8 @@ impl UserSession {
         let folded = fold_name(user.as_ref().map_or(name, |user| &user.name));
         overview.names.retain(|_, other| fold_name(other) == folded);
         if user.is_none() && overview.names.is_empty() {
-            return Err(SharingError::NoSuchUser { name: name.to_owned() }.into());
+            let detail = format!("no user or active share link is called {}", name.escape_debug());
+            return Err(ShareError::InvalidInput { detail });
         }
         let mut open = Vec::new();
         for photo in &overview.photos {
@@ -178,7 +179,7 @@ impl PermissionChanges<'_> {
         let mut first_error = None;
         while let Some((index, result)) = results.next().await {
             match result.map_err(ShareError::from) {
-                Ok(change) => applied.extend(change),
+                Ok(change) => applied.extend(change.map(|change| self.with_original_name(change))),
                 // Each remaining change would wait for a timeout.
                 Err(error) if error.affects_all_images() => return Err(error),
                 Err(error) => first_error = first_error.or(Some(error)),
@@ -186,6 +187,17 @@ impl PermissionChanges<'_> {
             on_event(ShareEvent::Progress { done: index + 1, total });
         }
         first_error.map_or(Ok(applied), Err)
+    }
+
+    /// A link's copy is named like a JPEG, whatever the original was.
+    fn with_original_name(&self, change: AppliedChange) -> AppliedChange {
+        let name = self.photos.read(|_, world| {
+            let catalog = &world.catalog;
+            catalog.link(change.response.image)?;
+            let mut copies = catalog.copies(&catalog.contents(change.response.image));
+            copies.find(|copy| catalog.link(*copy).is_none()).map(|copy| catalog.name(copy))
+        });
+        AppliedChange { name: name.unwrap_or(change.name), ..change }
     }
 }
 

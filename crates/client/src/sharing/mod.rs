@@ -117,6 +117,9 @@ use crate::keystore::{KeyStore, PassphrasePrompt, UserIdentity};
 use audit::ImageAuditReport;
 
 /// A cluster connection authenticated with a user's local keys. Get one with [`connect`](Self::connect).
+///
+/// The futures that connect, share, edit, list and revoke are not `Send`. Await them directly, or pass them to
+/// `tokio::task::spawn_local`.
 pub struct UserSession {
     pub cluster: Cluster,
     /// The cluster's ID, public key and capabilities.

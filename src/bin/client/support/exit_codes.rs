@@ -224,7 +224,7 @@ pub fn all_withheld_error() -> CommandError {
     CommandError::new(
         CliExitCode::Denied,
         "nothing was given, because every image is withheld; hint: to give them all, add --restore; an expired \
-         copy needs a later `client expire`",
+         copy needs a later `client expire`, or, if --expires set its time, a share of the original",
     )
 }
 

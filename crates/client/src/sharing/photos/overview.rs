@@ -185,15 +185,28 @@ impl Describer<'_> {
     /// Returns `None` if the log explains why the views have ended, e.g. with a move, a block or an album's edit.
     fn copy_state(&self, holding: Holding) -> Option<AccessState> {
         let permission = self.world.permission(holding);
+        let is_explained = || self.record.closed.contains_key(&holding) || self.record.old_copies.contains(&holding);
+        // Earlier releases also took a photo away with a quota of zero, and logged nothing.
+        if permission.left() == 0 && permission.was_taken_away() == Some(true) && !is_explained() {
+            return (!self.has_left_album(holding)).then_some(AccessState::Withheld);
+        }
         if !permission.is_active() {
-            let is_explained = self.record.closed.contains_key(&holding) || self.record.old_copies.contains(&holding);
-            return (!is_explained).then_some(AccessState::Withheld);
+            return None;
         }
         match (self.world.can_open(holding.0), permission.left()) {
             (false, _) => Some(AccessState::Expired),
             (true, 0) => Some(AccessState::UsedUp),
             (true, _) => Some(AccessState::Open),
         }
+    }
+
+    fn has_left_album(&self, (image, holder): Holding) -> bool {
+        let name = self.world.holder_name(holder);
+        let has_left = |AlbumRecord { album, state }: &AlbumRecord| {
+            let has_recipient_left = album.pictures.contains(&image) && state.former_recipients.contains(&name);
+            state.former_images.contains(&image) || (has_recipient_left && !album.readers.contains_key(&name))
+        };
+        self.world.albums.iter().any(has_left)
     }
 
     fn is_barred(&self, holder: UserId, contents: &Contents) -> bool {

@@ -91,7 +91,7 @@ pub enum ShareError {
     /// Access was taken away, but the cluster's copy of the owner's record lacks that.
     #[error("repeat this command later, because the cluster has not recorded it for your other computers: {0}")]
     RecordNotStored(SharingError),
-    /// A path or a name does not identify something that can be revoked.
+    /// A path or a name identifies no photo or recipient.
     #[error("{detail}")]
     InvalidInput { detail: String },
 }

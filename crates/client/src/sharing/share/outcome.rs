@@ -15,7 +15,8 @@ use super::error::quote;
 use crate::sharing::LinkImageWarning;
 use crate::sharing::photos::{RecordWarning, WithheldImage};
 
-/// What a share or an album edit did. It did everything that was requested only if `failures` is empty.
+/// What a share or an album edit did. It did everything that was requested only if `failures` is empty, and no warning is
+/// [`Withheld`](ShareWarning::Withheld).
 #[derive(Debug, Default)]
 #[non_exhaustive]
 #[must_use = "the outcome may contain failures and warnings"]

@@ -5,7 +5,7 @@ import { giveBack, grantView } from './api.js';
 import { actionButton, buttonRow, notify } from './controls.js';
 import { confirmRevoke } from './ending.js';
 import { holderOf, isActive, owned } from './store.js';
-import { BatchReport, formatTime, namePhotos, plural } from './text.js';
+import { BatchReport, formatTime, joinNames, namePhotos, plural } from './text.js';
 
 /** @typedef {import('./api.js').Access} Access */
 /** @typedef {import('./api.js').Holder} Holder */
@@ -51,6 +51,8 @@ export function copyLinkButton(holder) {
 export async function giveBackPhotos(photos, holder) {
   const report = new BatchReport('given back');
   report.add(await withProgress(`Giving back ${namePhotos(photos)}`, (task) => giveBack(photos, holder, task)));
+  // An album also reports what it withholds from its other recipients.
+  report.withheld = report.withheld.filter(({ recipient }) => recipient === holder.name);
   await refreshOwned();
   const wanted = new Set(photos.map((photo) => photo.id));
   const isOpen = (/** @type {Access} */ access) => access.holder === holder.id && access.state === 'open';
@@ -59,7 +61,10 @@ export async function giveBackPhotos(photos, holder) {
     const count = plural(photos.length - reopened.length, 'photo');
     report.addWarnings([`${holder.name} had no views left of ${count}; hint: use "+1 view" to give more`]);
   }
-  showSummary(reopened.length ? `${holder.name} can open ${namePhotos(reopened)} again.` : '', report);
+  const albums = (owned.value?.albums ?? []).filter(({ name }) => reopened.some((photo) => photo.albums.includes(name)));
+  const isDirect = !holder.link && albums.length && !albums.some(({ recipients }) => recipients.some((other) => other.holder === holder.id));
+  const route = isDirect ? ` This is a direct share: ${holder.name} is not in ${joinNames(albums.map(({ name }) => name))}, and gets no later photos.` : '';
+  showSummary(reopened.length ? `${holder.name} can open ${namePhotos(reopened)} again.${route}` : '', report);
 }
 
 /** @type {(photo: OwnedPhoto, access: Access) => Promise<void>} */

@@ -29,7 +29,13 @@ const photosOf = (album) => (owned.value?.photos ?? []).filter((photo) => photo.
 
 /** @param {Album} album */
 export const nameRecipients = (album) =>
-  joinNames([...new Set(album.recipients.map(({ name, isLink }) => (isLink ? `${name} (link)` : name)))]);
+  joinNames([...new Set(album.recipients.map((recipient) => recipient.name + describeKind(recipient)))]);
+
+/** @param {AlbumRecipient} recipient A link is created only once there is a photo that it may open. */
+function describeKind({ isLink, holder }) {
+  if (!isLink) return '';
+  return holder === null ? ' (planned link)' : ' (link)';
+}
 
 /** A field for the name of a new or an existing album. It says who will get the photos. */
 export class AlbumField {
@@ -161,10 +167,11 @@ function recipientRow(album, recipient) {
     return actionButton(text, action, { 'aria-label': label, 'data-key': label });
   };
   return element('li', {},
-    element('p', {}, element('bdi', { class: 'name' }, name), isLink ? element('span', { class: 'soft' }, ' (link)') : null,
+    element('p', {}, element('bdi', { class: 'name' }, name), element('span', { class: 'soft' }, describeKind(recipient)),
       `: ${views === null ? 'unlimited views' : `${plural(views, 'view')} per photo`}`),
     holder?.link ? element('p', { class: 'soft' }, `Expires ${formatTime(holder.link.until)}.`) : null,
-    buttonRow(holder ? copyLinkButton(holder) : null, button('Change', change), button('Remove', () => confirmRemoveRecipient(album, recipient))));
+    isLink && !holder ? element('p', { class: 'soft' }, 'It does not exist yet, because the album has no photo that it may open.') : null,
+    buttonRow(holder ? copyLinkButton(holder) : null, button(isLink && !holder ? 'Create' : 'Change', change), button('Remove', () => confirmRemoveRecipient(album, recipient))));
 }
 
 let redrawOpenAlbum = () => {};

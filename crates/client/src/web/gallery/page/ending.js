@@ -96,7 +96,7 @@ export function confirmRevokeAll(holder) {
     `${holder.name} will no longer be able to open ${plural(heldByName(allPhotos(), holder).length, 'photo')}.`,
     albums.length ? `${holder.name} is removed from ${albums.length > 1 ? 'the albums' : 'the album'} ${joinNames(albums.map((album) => album.name))}.` : '',
     linkCount ? `This withdraws ${plural(linkCount, 'link')} for ${holder.name}.` : '',
-    'Later shares leave these photos out, until you give them back.',
+    `If you share these photos with ${holder.name} again, the gallery asks whether to give them back.`,
   ];
   confirmFirst(`End all access for ${holder.name}?`, [...lines.filter(Boolean).map(paragraph), savedPhotosNote()], 'End all access',
     (dialog) => endAccess(dialog, `${holder.name} can no longer open any of your photos.`, (task) => revoke(holder, null, task)));

@@ -5,10 +5,11 @@ import { findAlbum, nameRecipients, openAlbumDialog } from './albums.js';
 import { UNLIMITED_VIEWS } from './api.js';
 import { element } from './common.js';
 import { actionButton, buttonRow, byId, isolate, redraw } from './controls.js';
+import { hasAccess } from './details.js';
 import { openViewer } from './photo_viewer.js';
 import { isSelected, isSelecting, select, startSelection } from './selection.js';
 import { owned, received } from './store.js';
-import { compareNames, listNames, plural } from './text.js';
+import { compareNames, plural } from './text.js';
 import { createThumbnail } from './thumbnails.js';
 
 /** @typedef {import('./api.js').Photo} Photo */
@@ -61,9 +62,12 @@ function matches(photo, words) {
   return words.every((word) => text.includes(word));
 }
 
+/** @param {import('./api.js').ReceivedPhoto} photo */
+const isClosed = (photo) => !photo.isPending && !hasAccess(photo);
+
 /** @param {Photo} photo */
 function badgeText(photo) {
-  if (photo.isOwned) return listNames(namesWithAccess(photo)) || null;
+  if (photo.isOwned) return namesWithAccess(photo).join(', ') || null;
   if (photo.isPending) return 'Free to reopen';
   if (!photo.balance || photo.balance.is_revoked) return 'No access';
   if (photo.balance.granted >= UNLIMITED_VIEWS) return null;
@@ -202,7 +206,11 @@ export function drawGrid() {
   if (isCovered || byId('library').hidden) return;
   const words = search.value.toLowerCase().split(' ').filter(Boolean);
   /** @type {[string, string, Photo[]][]} */
-  const sources = [['received', 'Shared with you', received.value ?? []], ['owned', 'Your photos', owned.value?.photos ?? []]];
+  const sources = [
+    ['received', 'Shared with you', (received.value ?? []).filter((photo) => !isClosed(photo))],
+    ['owned', 'Your photos', owned.value?.photos ?? []],
+    ['closed', 'Photos that you have no access to', (received.value ?? []).filter(isClosed)],
+  ];
   const sections = sources.flatMap(([id, title, photos]) => {
     const ownAlbums = id === 'owned' && !words.length ? owned.value?.albums ?? [] : [];
     const groups = groupByAlbum(photos.filter((photo) => matches(photo, words)), ownAlbums.map((album) => album.name));

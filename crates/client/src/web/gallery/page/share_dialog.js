@@ -101,12 +101,13 @@ export function openLinkDialog(target, defaults = {}) {
   const recipient = element('input', { required: true, maxlength: MAX_NAME_LENGTH, placeholder: 'Grandma', autocomplete: 'off', value: defaults.name });
   const title = element('input', { maxlength: MAX_NAME_LENGTH, autocomplete: 'off' });
   const views = element('input', { type: 'number', min: 1, max: UNLIMITED_VIEWS / 2, placeholder: 'Unlimited', value: defaults.views ?? 3 });
-  const isChange = Boolean(album && defaults.name);
+  /** @param {string} name */
+  const hasLink = (name) => Boolean(album?.recipients.some((other) => other.isLink && other.holder && other.name.toLowerCase() === name.toLowerCase()));
+  const isChange = hasLink(defaults.name ?? '');
   const days = element('input', { type: 'number', min: 1, max: 365, ...(isChange ? { placeholder: 'Unchanged' } : { value: 30, required: true }) });
   recipient.readOnly = isChange;
   recipient.addEventListener('input', () => {
-    const isTaken = album?.recipients.some(({ name, isLink }) => isLink && name.toLowerCase() === recipient.value.trim().toLowerCase());
-    recipient.setCustomValidity(isTaken ? 'The album already has a link for this name.' : '');
+    recipient.setCustomValidity(hasLink(recipient.value.trim()) ? 'The album already has a link for this name.' : '');
   });
   const preview = previewSelect('');
   const previewField = album ? null : field('Preview', preview);

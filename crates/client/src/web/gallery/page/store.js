@@ -84,9 +84,9 @@ export const refreshAll = () => Promise.all(resources.map((resource) => resource
 
 /** Resolves after the first load. While the page is visible, keeps polling the inbox and whatever failed to load. */
 export async function startLoading() {
-  inbox.refresh();
   await Promise.allSettled([
-    loadLibrary(true).then((library) => owned.set(library)),
+    // The gallery has one thread, and an inbox with thousands of offers would delay the grid.
+    loadLibrary(true).then((library) => owned.set(library)).finally(() => void inbox.refresh()),
     listReceived(FIRST_SCREEN_PHOTOS).then((photos) => received.set(photos)),
   ]);
   setInterval(() => {

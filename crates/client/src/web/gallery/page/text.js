@@ -6,8 +6,8 @@ const MAX_REPORTED = 3;
 const MAX_JOINED = 8;
 
 const WITHHELD_REASONS = {
-  revoked: 'You took that photo, or one that may be the same, away earlier.',
-  removed: 'You removed that photo, or one that may be the same, from an album earlier.',
+  revoked: 'You ended access to the same or similar photos earlier.',
+  removed: 'You removed the same or similar photos from an album earlier.',
   expired: 'The encrypted copy has expired. To share the photo, add its original again.',
   old_copy: 'The views have moved to a newer version.',
 };
