@@ -54,7 +54,17 @@ const LAYERS: &[(&str, &[&str])] = &[
             "daemon",
         ],
     ),
-    ("client", &["api latency", "jobs keystore observe", "sharing", "p2p node_runner", "selection", "joining web"]),
+    (
+        "client",
+        &[
+            "api latency limits",
+            "jobs keystore observe",
+            "sharing",
+            "p2p node_runner",
+            "selection",
+            "connect joining web",
+        ],
+    ),
     (
         "demo",
         &[

@@ -5,7 +5,8 @@ use image_cloud_base::task::spawn_blocking;
 
 use crate::api::follow_members;
 use crate::keystore::KeyStore;
-use crate::selection::{ClusterOptions, configured_limits};
+use crate::limits::configured_limits;
+use crate::selection::ClusterOptions;
 use crate::sharing::{SharingError, UserSession};
 use crate::{ClientSettings, Cluster};
 

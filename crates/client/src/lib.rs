@@ -26,6 +26,7 @@ pub mod jobs;
 pub mod joining;
 pub mod keystore;
 pub mod latency;
+pub mod limits;
 pub mod node_runner;
 pub mod observe;
 pub mod p2p;

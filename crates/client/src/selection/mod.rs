@@ -30,7 +30,6 @@ use image_cloud_base::config::{ClusterConfig, JoinedNode, expand_tilde};
 use image_cloud_base::id::ClusterId;
 use image_cloud_base::protocol::membership::MAX_MEMBERS;
 use image_cloud_base::verbose;
-use image_cloud_image::ImageSizeLimits;
 use rustls::pki_types::CertificateDer;
 
 pub use self::other_user::{OWN_CLUSTER_ADVICE, OtherUser};
@@ -96,14 +95,6 @@ pub enum SelectionError {
     TooManyAddresses(usize),
     #[error("{0}; hint: {OWN_CLUSTER_ADVICE}; hint: to use that user's cluster, pass --nodes {address}", address = .0.address)]
     OtherUser(OtherUser),
-}
-
-/// Returns the image limits in `config`, or else in the default configuration. If that is missing or invalid, returns the
-/// defaults.
-pub fn configured_limits(config: Option<&Path>) -> ImageSizeLimits {
-    let from_env = ClusterOptions::from_env().config;
-    let limits = ClusterConfig::load(config.or(from_env.as_deref())).unwrap_or_default().limits;
-    ImageSizeLimits::from_config(limits.original_mib, limits.sealed_mib, limits.megapixels, limits.side)
 }
 
 fn unknown_id_hint(choices: &[String]) -> String {

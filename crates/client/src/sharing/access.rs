@@ -14,7 +14,7 @@ use super::permissions::MAX_CONCURRENT_QUERIES;
 use super::photos::{AccessState, AppliedChange, CopyCache, PermissionChange, PermissionChanges, Photos};
 use super::{RemovedGrantee, ShareError, ShareEvent, ShareEventFn, ShareWarning, SharingError, UserSession};
 use crate::api::new_request_id;
-use crate::selection::configured_limits;
+use crate::limits::configured_limits;
 
 /// A photo that a user or a share link can open now.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -11,7 +11,8 @@ use image_cloud_base::diagnostic;
 use image_cloud_base::terminal::one_line;
 use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::api::follow_members;
-use image_cloud_client::selection::{ClusterOptions, Selection, SelectionError, configured_limits};
+use image_cloud_client::limits::configured_limits;
+use image_cloud_client::selection::{ClusterOptions, Selection, SelectionError};
 use image_cloud_client::{ClientSettings, Cluster};
 use image_cloud_image::ImageSizeLimits;
 

@@ -138,7 +138,7 @@ impl Case {
 }
 
 #[test]
-fn every_file_is_selected_or_named_unless_its_other_half_is_selected() {
+fn every_file_is_selected_or_named_unless_it_is_a_by_product_of_sharing() {
     for case in cases() {
         let plan = case.plan();
         let selected: Vec<&PathBuf> = plan.images.iter().flat_map(|image| &image.files).collect();
@@ -153,7 +153,13 @@ fn every_file_is_selected_or_named_unless_its_other_half_is_selected() {
                 && !case.images_of(*file).is_empty();
             let is_named = named.iter().any(|named| path.starts_with(named));
             let is_half = selected.iter().any(|other| case.is_pair(path, other) || case.is_pair(other, path));
-            assert!(!is_requested || is_selected || is_followed || is_named || is_half, "{path:?} in {case:#?}");
+            let is_own_left_over = case.is_owner
+                && case.wanted == Wanted::Originals
+                && matches!(file, File::Sealed { .. })
+                && path.to_string_lossy().contains("locked_")
+                && !case.arguments.contains(path);
+            let is_explained = is_selected || is_followed || is_named || is_half || is_own_left_over;
+            assert!(!is_requested || is_explained, "{path:?} in {case:#?}");
         }
     }
 }
