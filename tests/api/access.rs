@@ -151,3 +151,39 @@ async fn gallery_gives_no_other_photo_version_or_expiry_than_the_owner_chose() {
     let edited = photos().await.into_iter().find(|photo| photo["id"] == shared["id"]).unwrap();
     assert_eq!(edited["is_outdated"], true);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn edit_that_the_gallery_shares_keeps_the_expiry() {
+    for (route, mut request) in [("share", json!({})), ("album", json!({"name": "Trip"}))] {
+        let fixture = start().await;
+        alice(&fixture, "share @trip/a.png --to bob=3 --expires 1d").await;
+        let owner = open_session(&fixture, "alice").await;
+        let before = owner.open_photos("bob").await.unwrap().remove(0);
+        save(&fixture, "trip/a.png", &test_png(4));
+        alice(&fixture, "album Private @trip/a.png").await;
+        let gallery = serve(&fixture, "alice", "trip").await;
+        request["images"] = json!([find(&gallery, "a.png", "bob").await.0]);
+        request["to"] = json!("bob=3");
+        gallery.post_json(route, request).await;
+
+        let after = owner.open_photos("bob").await.unwrap().remove(0);
+        assert_eq!((after.views_left, after.expires), (Some(3), before.expires), "{route}");
+        fs::create_dir(fixture.path("bob")).unwrap();
+        fixture.run_ok("fetch all -o @bob --user bob").await;
+        fixture.run_ok("view @bob -o @seen/ --user bob").await;
+        assert_eq!(fixture.read("seen/a.png"), test_png(4), "{route}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn giving_back_does_not_undo_a_lowered_number() {
+    let fixture = start().await;
+    alice(&fixture, "share @trip/a.png --to bob=10").await;
+    fixture.run_ok("view @trip/locked_a.png -o @seen.png --user bob").await;
+    alice(&fixture, "share @trip/a.png --to bob=1").await;
+    alice(&fixture, "revoke @trip/a.png bob").await;
+    let gallery = serve(&fixture, "alice", "trip").await;
+    let (image, holder) = find(&gallery, "a.png", "bob").await;
+    gallery.post_json("give-back", json!({"holder": holder, "images": [image]})).await;
+    assert_eq!(open_views(&fixture).await, [0; 0]);
+}

@@ -116,8 +116,8 @@ impl GiveBack<'_> {
         let file = entry.and_then(|entry| SealedImageFile::from_catalog_entry(&entry, self.limits.clone()));
         let Some(file) = file else { return Ok(0) };
         let report = self.session.audit_report(&file).await?;
-        let revoked = report.rights.get(&self.holder).map_or(0, |balance| balance.revoked);
-        Ok(revoked.saturating_sub(revoked_at_last_gift(&report.audit, self.holder)))
+        let balance = report.rights.get(&self.holder).copied().unwrap_or_default();
+        Ok(balance.revoked.saturating_sub(revoked_at_last_gift(&report.audit, self.holder, balance.is_revoked)))
     }
 
     async fn give(
@@ -165,10 +165,11 @@ impl GiveBack<'_> {
 }
 
 /// Returns the holder's `revoked` counter after the owner last gave views. The counter only grows, so earlier
-/// revocations must not be given back again.
-fn revoked_at_last_gift(audit: &[ImageAuditEntry], holder: UserId) -> u64 {
+/// revocations must not be given back again. A quota of zero is a gift too, unless it is what took the photo away.
+fn revoked_at_last_gift(audit: &[ImageAuditEntry], holder: UserId, is_revoked: bool) -> u64 {
     let is_gift = |entry: &&ImageAuditEntry| match entry.action {
-        ImageRightsAction::Grant { user, .. } | ImageRightsAction::SetQuota { user, left: 1.. } => user == holder,
+        ImageRightsAction::Grant { user, .. } => user == holder,
+        ImageRightsAction::SetQuota { user, left } => user == holder && (left > 0 || is_revoked),
         _ => false,
     };
     audit.iter().rfind(is_gift).and_then(|entry| entry.right).map_or(0, |balance| balance.revoked)

@@ -61,6 +61,14 @@ impl Execution<'_> {
         gifts: &[GiftUpdate],
         until: Option<UnixMillis>,
     ) -> Result<(SealedImageFile, SharedImage), ShareError> {
+        if let Some(image) = self.inputs[index].encrypted {
+            let (file, path) = self.read_copy(image).await?;
+            let entry = self.photos.entry_or(CatalogEntry::unknown(image));
+            let source = source_beside(&path, &entry);
+            let _output_path_guard = self.sharer.lock_output_path(&source).await;
+            let payload = self.decrypt(&file, &entry, self.sharer.request.keep_location).await?;
+            return self.encrypt_payload(&source, payload, expires, gifts, until).await;
+        }
         let source = self.sources[index];
         // Images with the same output path are saved one at a time, so they are numbered in order.
         let _output_path_guard = self.sharer.lock_output_path(source).await;
@@ -114,12 +122,9 @@ impl Execution<'_> {
             return Ok(image);
         }
         let entry = photos.entry_or(CatalogEntry::unknown(image));
-        let original = photos.session.open_as_owner(&file).await?;
-        let payload = clean(original.into(), entry.contents()).await?;
-
-        let directory = path.parent().unwrap_or(Path::new(""));
-        let source =
-            ImageSource { name: entry.name.clone(), ..ImageSource::bytes(&entry.name, Bytes::new(), directory) };
+        let keeps_location = false;
+        let payload = self.decrypt(&file, &entry, keeps_location).await?;
+        let source = source_beside(&path, &entry);
         let _output_path_guard = self.sharer.lock_output_path(&source).await;
         let expires = photos.read(|_, world| world.state(image)?.own_expiry());
         let (cleaned, mut report) = self.encrypt_payload(&source, payload, expires, &[], None).await?;
@@ -130,6 +135,20 @@ impl Execution<'_> {
             identity.save_preview_metadata(cleaned.image, &metadata)?;
         }
         Ok(cleaned.image)
+    }
+
+    /// Returns what a new copy of the same contents holds.
+    async fn decrypt(
+        &self,
+        file: &SealedImageFile,
+        entry: &CatalogEntry,
+        keeps_location: bool,
+    ) -> Result<Payload, ShareError> {
+        let bytes = Bytes::from(self.photos.session.open_as_owner(file).await?);
+        if keeps_location || entry.is_cleaned() {
+            return Ok(Payload { bytes, contents: entry.contents(), location: entry.location });
+        }
+        clean(bytes, entry.contents()).await
     }
 
     /// Encrypts a copy and saves its file. The copy and the views in its header are recorded before the file appears.
@@ -193,6 +212,12 @@ impl Execution<'_> {
         self.photos.found_file(entry, path_of(&written))?;
         Ok(path_of(&written))
     }
+}
+
+/// Names a new copy like `entry`, and saves it beside the file at `path`.
+fn source_beside(path: &Path, entry: &CatalogEntry) -> ImageSource {
+    let directory = path.parent().unwrap_or(Path::new(""));
+    ImageSource { name: entry.name.clone(), ..ImageSource::bytes(&entry.name, Bytes::new(), directory) }
 }
 
 async fn clean(original: Bytes, contents: Contents) -> Result<Payload, ShareError> {

@@ -101,15 +101,23 @@ pub struct AlbumRequest {
     remove: Vec<String>,
     #[serde(default)]
     delete: bool,
+    /// Whether the page has told the owner that the album is new.
+    #[serde(default)]
+    is_new: bool,
 }
 
 /// Creates, changes or deletes an album.
 pub async fn edit_album(
     gallery: Data<GalleryAppState>,
     Query(task): Query<TaskUrlQuery>,
-    Json(AlbumRequest { name, terms, remove, delete }): Json<AlbumRequest>,
+    Json(AlbumRequest { name, terms, remove, delete, is_new }): Json<AlbumRequest>,
 ) -> JsonResult<Report> {
     let name = parse_display_name(&name).map_err(ErrorBadRequest)?;
+    if is_new && gallery.session.identity.readable_album(&name).is_some() {
+        return Err(text_error(format!(
+            "the album {name} already exists; hint: enter its name again to see who has it"
+        )));
+    }
     // Without a number, an album's link would keep its limit.
     let link = terms.link.as_ref().map(|link| LinkRecipient::new(&link.name, link.views.or(Some(MAX_VIEWS))));
     let mut edit = AlbumEdit {

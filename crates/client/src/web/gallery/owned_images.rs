@@ -40,6 +40,8 @@ struct PhotoCard {
     /// The name of the encrypted file.
     file: Option<String>,
     modified_at: Option<UnixMillis>,
+    /// The albums that have an earlier version.
+    outdated_albums: Vec<String>,
 }
 
 /// A user or an active share link.
@@ -119,7 +121,9 @@ fn photo_card(mut photo: OwnedPhoto) -> PhotoCard {
         UNNAMED_PHOTO.clone_into(&mut photo.name);
     }
     let file = photo.file.as_deref();
-    PhotoCard { file: file.map(display_name), modified_at: file.and_then(modified_at), photo }
+    let outdated = photo.albums.iter().filter(|(_, member)| photo.versions[member] < photo.versions[&photo.image]);
+    let outdated_albums = outdated.map(|(album, _)| album.clone()).collect();
+    PhotoCard { outdated_albums, file: file.map(display_name), modified_at: file.and_then(modified_at), photo }
 }
 
 fn holder_card(id: UserId, name: &str, overview: &Overview) -> HolderCard {

@@ -65,9 +65,11 @@ impl Planner<'_> {
         let inherited = self.inherited_expiry(current);
         if let Some(image) = input.encrypted {
             // A copy that the owner did not name must not lift the user's expiry.
-            let is_same_photo = |current: &ImageId| world.catalog.contents(*current) == input.contents;
-            let expiring = current.filter(|_| input.is_in_folder && inherited.is_some()).filter(is_same_photo);
-            return Target::Existing(expiring.unwrap_or(image));
+            return match current.filter(|_| input.is_in_folder && inherited.is_some()) {
+                None => Target::Existing(image),
+                Some(current) if world.catalog.contents(current) == input.contents => Target::Existing(current),
+                Some(_) => Target::New { expires: inherited },
+            };
         }
         let named = world.catalog.copies_named(&input.contents, &input.name);
         let fits = |image: &ImageId| {

@@ -56,6 +56,7 @@ export async function withProgress(label, request) {
     throw error;
   } finally {
     clearInterval(timer);
+    bar.closest('.status')?.replaceChildren();
   }
 }
 

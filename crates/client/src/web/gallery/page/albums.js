@@ -103,7 +103,7 @@ export function openAddDialog(photos) {
     album.input.dispatchEvent(new Event('input'));
   });
   const choices = [...(owned.value?.albums ?? [])].sort((a, b) => compareNames(a.name, b.name)).map(choice);
-  const add = () => addToAlbum(album.name, { photos, preview: album.existing ? undefined : preview.value || undefined }, dialog);
+  const add = () => addToAlbum(album.name, album.existing ? { photos } : { photos, isNew: true, preview: preview.value || undefined }, dialog);
   dialog.show([`Add ${namePhotos(photos)} to an album`],
     [field('New or existing album', album.input), element('div', { class: 'buttons choices' }, ...choices), album.note, previewField],
     [dialog.submitButton('Add', add)]);
@@ -186,7 +186,10 @@ export function openAlbumDialog(name) {
     if (!album) return dialog.close();
     const target = { album, photos: photosOf(album) };
     const rows = album.recipients.map((recipient) => recipientRow(album, recipient));
+    const edited = target.photos.filter((photo) => photo.outdatedAlbums.includes(name));
     return redraw(content, [
+      edited.length ? paragraph(`You have edited ${namePhotos(edited)}, but the album still gives everyone the earlier version.`) : null,
+      edited.length ? actionButton('Use the latest version', () => addToAlbum(name, { photos: edited }, dialog), { class: 'main' }) : null,
       element('p', { class: 'soft' }, `${plural(target.photos.length, 'photo')}. ${rows.length ? 'Shared with:' : 'Only you have this album.'}`),
       element('ul', { class: 'access' }, ...rows),
       buttonRow(

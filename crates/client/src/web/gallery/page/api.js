@@ -47,6 +47,7 @@ export const UNLIMITED_VIEWS = 1_000_000;
  * @property {boolean} isShareable Whether the latest version has an encrypted file on this computer.
  * @property {string[]} copies All encrypted copies of all versions.
  * @property {Record<string, string>} members The copy that each album lists.
+ * @property {string[]} outdatedAlbums The albums that have an earlier version.
  * @property {Access[]} access
  *
  * @typedef {{ name: string, holder: string | null, isLink: boolean, views: number | null }} AlbumRecipient
@@ -83,6 +84,7 @@ export const UNLIMITED_VIEWS = 1_000_000;
  * @property {boolean} [restore]
  * @property {string[]} [remove]
  * @property {boolean} [delete]
+ * @property {boolean} [isNew] Makes the edit fail if the album exists.
  *
  * @typedef {{ number: number, url: string, photos: number }} ReportedLink
  * @typedef {{ name: string, recipient: string | null, reason: 'revoked' | 'expired' | 'removed' | 'old_copy' }} Withheld
@@ -132,13 +134,14 @@ export const listReceived = async (limit) => (await get('pictures', { first: lim
 }));
 
 /** @type {(json: any) => OwnedPhoto} */
-const parseOwnedPhoto = ({ id, image, name, file, albums, copies, access, modified_at: modifiedAt, is_outdated: isOutdated }) => ({
+const parseOwnedPhoto = ({ id, image, name, file, albums, copies, access, modified_at: modifiedAt, is_outdated: isOutdated, outdated_albums: outdatedAlbums }) => ({
   id,
   image,
   name,
   file,
   albums: Object.keys(albums),
   members: albums,
+  outdatedAlbums,
   modifiedAt,
   copies,
   isOwned: true,
@@ -220,7 +223,8 @@ export const requestViews = (image, views) => post('request', { image, views });
 const imagesOf = (photos) => photos.map((photo) => photo.image);
 
 /** @param {Terms} terms */
-const encodeTerms = ({ photos = [], keepLocation, ...others }) => ({ ...others, images: imagesOf(photos), keep_location: keepLocation });
+const encodeTerms = ({ photos = [], keepLocation, isNew, ...others }) =>
+  ({ ...others, images: imagesOf(photos), keep_location: keepLocation, is_new: isNew });
 
 /** @type {(terms: Terms, task: number) => Promise<Report>} */
 export const share = (terms, task) => postJson('share', encodeTerms(terms), task);

@@ -49,7 +49,7 @@ function openUploadDialog(files) {
   const add = async () => {
     const terms = { to: users.quotas, preview: users.preview.value || undefined, keepLocation: users.keepLocation.checked };
     if (!album.name) return addAndShare(files, terms, users.recipients);
-    const [name, albumTerms] = [album.name, album.existing ? {} : terms];
+    const [name, albumTerms] = [album.name, album.existing ? {} : { ...terms, isNew: true }];
     const { photos, report } = await encryptFiles(files, {}, () => dialog.isOpen);
     if (photos.length && dialog.isOpen && !report.isStopped) return addToAlbum(name, { ...albumTerms, photos }, dialog, report);
     showSummary('', report);
