@@ -423,6 +423,7 @@ async fn only_visible_thumbnails_are_loaded(browser: &WebDriverBrowser, fixture:
     wait_until(browser, "document.querySelector('#received canvas')").await;
     run_script(browser, MULTIPLY_SCRIPT).await;
     wait_until(browser, "document.querySelector('#received .tile:nth-child(2) canvas')").await;
+    wait_until(browser, "document.querySelector('#received .tile:nth-child(1000)')").await;
     run_script(browser, "document.querySelector('#received .tile:nth-child(1000)').scrollIntoView()").await;
     wait_until(browser, "document.querySelector('#received .tile:nth-child(1000) canvas')").await;
     wait_until(browser, "!document.querySelector('#received .tile:nth-child(2) canvas')").await;

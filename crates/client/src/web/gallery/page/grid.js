@@ -19,6 +19,8 @@ import { createThumbnail } from './thumbnails.js';
 const MIN_SEARCHABLE_PHOTOS = 9;
 /** Drawing thousands of tiles after each letter would slow down typing. */
 const SEARCH_DELAY_MS = 120;
+/** More than a large screen shows. The page responds between two such batches. */
+const TILES_PER_BATCH = 250;
 const search = /** @type {HTMLInputElement} */ (byId('search'));
 
 /** @type {Map<string, HTMLElement>} Thumbnails by tile, reused so that a redraw does not flicker. */
@@ -27,6 +29,9 @@ const thumbnails = new Map();
 let isCovered = false;
 /** @type {{ album: string | null, id: string } | null} Where a range that is selected with Shift starts. */
 let anchor = null;
+/** @type {{ group: Group, tiles: HTMLElement }[]} The groups that still lack tiles, in the page's order. */
+let unfilled = [];
+let fillTimer = 0;
 
 /** @param {Photo} photo */
 const dayOf = (photo) => new Date(photo.modifiedAt ?? 0).setHours(0, 0, 0, 0);
@@ -166,9 +171,27 @@ function groupElement(group) {
     onkeyup: (/** @type {KeyboardEvent} */ event) => isOwned && event.key === ' ' && event.preventDefault(),
     onfocusin: moveTabStop,
   };
-  return element('div', { class: 'group' },
-    album === null && !isOwned ? null : heading,
-    element('div', { class: 'tiles', ...listeners }, ...photos.map((_, index) => tile(group, index))));
+  const tiles = element('div', { class: 'tiles', ...listeners });
+  unfilled.push({ group, tiles });
+  return element('div', { class: 'group' }, album === null && !isOwned ? null : heading, tiles);
+}
+
+/** @param {number} count The number of tiles to add now. The others follow in batches. */
+function fillGroups(count) {
+  let remaining = count;
+  for (const { group, tiles } of unfilled) {
+    const start = tiles.childElementCount;
+    const batch = group.photos.slice(start, start + remaining);
+    tiles.append(...batch.map((_, offset) => tile(group, start + offset)));
+    remaining -= batch.length;
+  }
+  unfilled = unfilled.filter(({ group, tiles }) => tiles.childElementCount < group.photos.length);
+  clearTimeout(fillTimer);
+  if (!unfilled.length) return;
+  fillTimer = setTimeout(() => {
+    fillGroups(TILES_PER_BATCH);
+    if (isSelecting()) markSelection();
+  });
 }
 
 /** Turns the user's own tiles into checkboxes while photos are being selected. */
@@ -211,11 +234,14 @@ export function drawGrid() {
     ['owned', 'Your photos', owned.value?.photos ?? []],
     ['closed', 'Photos that you have no access to', (received.value ?? []).filter(isClosed)],
   ];
+  unfilled = [];
   const sections = sources.flatMap(([id, title, photos]) => {
     const ownAlbums = id === 'owned' && !words.length ? owned.value?.albums ?? [] : [];
     const groups = groupByAlbum(photos.filter((photo) => matches(photo, words)), ownAlbums.map((album) => album.name));
     return groups.length ? photoSection(id, title, groups) : [];
   });
+  // With at least as many tiles as before, the scroll position and the focus stay.
+  fillGroups(document.querySelectorAll('.tile').length + TILES_PER_BATCH);
   redraw(byId('photos'), sections.map(({ section }) => section));
   markSelection();
 
