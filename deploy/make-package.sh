@@ -68,6 +68,7 @@ maintainer="Image Cloud <maintainers@image-cloud.example>"
 {
     echo "Image Cloud is licensed under the MIT license (below) or, at your option, the"
     echo "Apache License 2.0 (/usr/share/common-licenses/Apache-2.0)."
+    echo "This software is based in part on the work of the Independent JPEG Group."
     echo
     cat "$repository/LICENSE-MIT"
 } >"$pages/copyright"

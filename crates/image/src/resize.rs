@@ -1,8 +1,7 @@
 //! Downscaled copies and previews of photos, for viewing only. All metadata except the color profile is stripped,
 //! including the GPS location.
 
-use image::codecs::jpeg::JpegEncoder;
-use image::{ExtendedColorType, ImageEncoder};
+use jpeg_encoder::{ColorType, Encoder, SamplingFactor};
 use serde::{Deserialize, Serialize};
 
 use crate::buffer_pool::BufferPool;
@@ -191,16 +190,18 @@ impl DownscaledImage {
 
     fn encode(&self, raster: &Raster, quality: u8, max_profile_bytes: usize) -> Vec<u8> {
         let mut jpeg = Vec::new();
-        let mut encoder = JpegEncoder::new_with_quality(&mut jpeg, quality);
+        let mut encoder = Encoder::new(&mut jpeg, quality);
+        // Subsampled color would blur the text of a screenshot.
+        encoder.set_sampling_factor(SamplingFactor::R_4_4_4);
         if let Some(profile) = &self.icc_profile
             && profile.len() <= max_profile_bytes
         {
             // A failure is ignored, because omitting the profile only reduces color accuracy.
-            let _ = encoder.set_icc_profile(profile.clone());
+            let _ = encoder.add_icc_profile(profile);
         }
-        let color_type = if raster.channels == 1 { ExtendedColorType::L8 } else { ExtendedColorType::Rgb8 };
+        let color_type = if raster.channels == 1 { ColorType::Luma } else { ColorType::Rgb };
         encoder
-            .write_image(&raster.samples, raster.width as u32, raster.height as u32, color_type)
+            .encode(&raster.samples, raster.width as u16, raster.height as u16, color_type)
             .expect("a screen-sized image should fit in a JPEG");
         jpeg
     }
