@@ -40,4 +40,5 @@ mod size_limits;
 mod slow_link;
 mod suspended_runner;
 mod unauthorized;
+mod upload_once;
 mod upload_quota;

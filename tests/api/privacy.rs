@@ -59,13 +59,13 @@ async fn path_variants_do_not_bypass_authentication() {
 }
 
 /// A TCP proxy that records what clients send to a node.
-struct RecordingProxy {
-    address: SocketAddr,
+pub struct RecordingProxy {
+    pub address: SocketAddr,
     received: Arc<Mutex<Vec<u8>>>,
 }
 
 impl RecordingProxy {
-    async fn start(node: SocketAddr) -> RecordingProxy {
+    pub async fn start(node: SocketAddr) -> RecordingProxy {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let recorder = RecordingProxy { address: listener.local_addr().unwrap(), received: Arc::default() };
         let received = recorder.received.clone();
@@ -85,6 +85,12 @@ impl RecordingProxy {
             }
         });
         recorder
+    }
+
+    /// Returns how often the node has received `request` since the last call.
+    pub fn take_count(&self, request: &str) -> usize {
+        let received = std::mem::take(&mut *self.received.lock().unwrap());
+        String::from_utf8_lossy(&received).matches(request).count()
     }
 
     /// Returns whether the node has received an image, raw or base64-encoded, since the last call. Detects PNG (the

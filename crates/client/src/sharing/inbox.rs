@@ -4,8 +4,11 @@
 //! To *seal* is to encrypt. The protocol uses older names: a `letter` is an inbox item, a `picture` is an image, `kept`
 //! refers to an image that the cluster stores as a blob, and the `SecondKey` is the key of that blob.
 
+use std::collections::BTreeSet;
+
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
 use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::identity::{BlobKey, HpkeBinding, open, seal};
 use image_cloud_base::protocol::blobs::{BlobRef, OfferBlob};
@@ -33,6 +36,20 @@ pub struct UploadedBlob {
     key: BlobKey,
 }
 
+/// A blob that is ready for upload. The same file and metadata always yield the same blob.
+pub(super) struct PreparedBlob {
+    content: Bytes,
+    key: BlobKey,
+}
+
+impl PreparedBlob {
+    /// Returns the blob as uploaded, if it is among `stored`.
+    pub fn find_in(&self, stored: &BTreeSet<BlobRef>) -> Option<UploadedBlob> {
+        let blob_ref = BlobRef::of(&self.content);
+        stored.contains(&blob_ref).then(|| UploadedBlob { blob_ref, key: self.key.clone() })
+    }
+}
+
 impl UserSession {
     /// Requests views of a sealed image from its owner.
     pub async fn request_views(&self, file: &SealedImageFile, views: u64) -> Result<InboxResponse, SharingError> {
@@ -53,6 +70,10 @@ impl UserSession {
         if !cluster_stores_blobs {
             return Ok(None);
         }
+        self.upload_prepared(&self.prepare_blob(file, metadata)).await.map(Some)
+    }
+
+    pub(super) fn prepare_blob(&self, file: &SealedImageFile, metadata: &PreviewMetadata) -> PreparedBlob {
         let key = BlobKey::derive(self.signer().secret(), &file_hash(file));
         // The blob is the file, encrypted a second time with the blob key, followed by the encrypted metadata.
         let sealed_metadata = metadata.seal(&key);
@@ -61,8 +82,12 @@ impl UserSession {
         content.extend_from_slice(&file.bytes);
         let mut content = key.seal(content);
         content.extend(sealed_metadata);
-        let blob_ref = self.cluster.upload_blob(self.signer(), content.into()).await?;
-        Ok(Some(UploadedBlob { blob_ref, key }))
+        PreparedBlob { content: content.into(), key }
+    }
+
+    pub(super) async fn upload_prepared(&self, blob: &PreparedBlob) -> Result<UploadedBlob, SharingError> {
+        let blob_ref = self.cluster.upload_blob(self.signer(), blob.content.clone()).await?;
+        Ok(UploadedBlob { blob_ref, key: blob.key.clone() })
     }
 
     /// Offers a sealed image to another user, who fetches it from this machine.

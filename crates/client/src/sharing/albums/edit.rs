@@ -104,7 +104,11 @@ impl UserSession {
             photos.start_giving()?;
         }
         for link in &edit.links {
-            sharer.new_link(link, photos.now()).await?;
+            let editor = sharer.new_link(link, photos.now()).await?;
+            // An existing album may already have some of the images, so only its plan can tell.
+            if !context.exists {
+                editor.check_room(ImageSource::distinct(&edit.add).len())?;
+            }
             photos.update(|world| world.add_links_named(&link.name));
         }
         let removals = context.resolve_removals(edit).await?;

@@ -10,10 +10,12 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use image_cloud_base::id::{ImageId, UserId};
+use image_cloud_base::protocol::blobs::BlobRef;
 use image_cloud_base::protocol::inbox::InboxRequest;
 use image_cloud_base::protocol::user::User;
 use image_cloud_image::{ImageFileFormat, has_sealed_prefix, may_be_reencoded};
 use parking_lot::Mutex;
+use tokio::sync::OnceCell;
 
 use super::{ImageSource, ShareError, ShareFailure, ShareWarning, SharedImage, Sharer, blocking};
 use crate::sharing::album_record::AlbumRecord;
@@ -40,6 +42,8 @@ pub struct Execution<'a> {
     pub lost_offers: BTreeMap<Holding, Vec<u64>>,
     /// The reports of the images that were encrypted ahead of their delivery.
     pub(super) just_encrypted: Mutex<BTreeMap<ImageId, SharedImage>>,
+    /// The blobs of the owner's offers that the cluster still has. They are listed when the first one is needed.
+    pub(super) stored_blobs: OnceCell<BTreeSet<BlobRef>>,
 }
 
 impl<'a> Execution<'a> {
@@ -55,6 +59,7 @@ impl<'a> Execution<'a> {
             album: Mutex::default(),
             lost_offers: BTreeMap::new(),
             just_encrypted: Mutex::default(),
+            stored_blobs: OnceCell::new(),
         }
     }
 

@@ -8,6 +8,7 @@ mod link;
 mod offer;
 mod outcome;
 mod request;
+mod upload;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;

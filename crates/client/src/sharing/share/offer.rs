@@ -6,10 +6,11 @@ use image_cloud_base::id::ImageId;
 use image_cloud_base::protocol::inbox::InboxRequest;
 
 use super::error::quote;
-use super::{ClusterStorage, Execution, SentOffer, ShareError, ShareWarning, SharedImage, blocking};
+use super::upload::Storage;
+use super::{Execution, SentOffer, ShareError, ShareWarning, SharedImage, blocking};
 use crate::sharing::photos::plan::{Delivery, GiftUpdate, Target};
 use crate::sharing::photos::step::Step;
-use crate::sharing::{PreviewMetadata, SealedImageFile, SharingError, UploadedBlob};
+use crate::sharing::{PreviewMetadata, SealedImageFile, SharingError};
 
 impl Execution<'_> {
     pub(super) async fn deliver(&self, delivery: &Delivery, known_blocks: usize) -> Result<SharedImage, ShareError> {
@@ -63,17 +64,17 @@ impl Execution<'_> {
             return Ok(());
         }
         self.photos.run(&Vec::from_iter(delivery.until.map(|until| Step::ExpireBy(file.image, until))), None).await?;
-        let blob = self.upload(file, &metadata, report).await?;
-        report.is_stored = blob.is_some();
+        let mut storage = self.store(file, &metadata, report).await?;
         let mut result = Ok(());
         for gift in &delivery.gifts {
             let user = &self.users[&gift.gave.holder];
             report.warnings.extend(ShareWarning::for_recipient(user));
-            match self.give_to_user(gift, file, blob.as_ref()).await {
+            match self.give_to_user(gift, file, &mut storage, report).await {
                 Ok(number) => report.offers.push(SentOffer { user: user.name.clone(), views: 0, number }),
                 Err(error) => result = result.and(Err(error)),
             }
         }
+        report.is_stored = storage.blob().is_some();
         result
     }
 
@@ -82,13 +83,14 @@ impl Execution<'_> {
         &self,
         gift: &GiftUpdate,
         file: &SealedImageFile,
-        blob: Option<&UploadedBlob>,
+        storage: &mut Storage,
+        report: &mut SharedImage,
     ) -> Result<Option<u64>, SharingError> {
         let session = self.photos.session;
         let user = &self.users[&gift.gave.holder];
         let (before, after) = gift.steps(file.image);
         self.photos.run(&before, None).await?;
-        let number = session.offer_with_blob(file, user, blob).await?.number;
+        let number = self.offer(file, user, storage, report).await?;
         self.photos.run(&after, None).await?;
         // If a lost offer was still open, the new one has got the same number.
         let lost = self.lost_offers.get(&(file.image, user.id)).into_iter().flatten();
@@ -103,26 +105,6 @@ impl Execution<'_> {
             }
         }
         Ok(number)
-    }
-
-    async fn upload(
-        &self,
-        file: &SealedImageFile,
-        metadata: &PreviewMetadata,
-        report: &mut SharedImage,
-    ) -> Result<Option<UploadedBlob>, SharingError> {
-        let storage = self.sharer.request.storage;
-        if storage == ClusterStorage::Off {
-            return Ok(None);
-        }
-        match self.photos.session.upload_blob(file, metadata).await {
-            Err(error) if storage == ClusterStorage::Preferred => {
-                let warning = ShareWarning::NotStored { image: report.input.clone(), reason: error.to_string() };
-                report.warnings.push(warning);
-                Ok(None)
-            }
-            result => result,
-        }
     }
 
     /// Returns what recipients see before they open the image. An album keeps its previews for later recipients.
