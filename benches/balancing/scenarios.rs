@@ -65,7 +65,7 @@ const fn slow_link(name: &'static str, description: &'static str, clients: usize
     Scenario { links, jobs: JobKind::Photo, ..row(name, description, [node(2, 0); 3], clients) }
 }
 
-pub const SCENARIOS: [Scenario; 13] = [
+pub const SCENARIOS: [Scenario; 15] = [
     row("workers", "1, 2 and 8 workers, 200 ms jobs, 33 clients", [node(1, 200), node(2, 200), node(8, 200)], 33),
     row("slow-50", "jobs take 50, 50 and 500 ms, 50 clients", [node(2, 50), node(2, 50), node(2, 500)], 50),
     row("mild-1", "jobs take 50, 75 and 95 ms, 1 client", [node(2, 50), node(2, 75), node(2, 95)], 1),
@@ -89,6 +89,14 @@ pub const SCENARIOS: [Scenario; 13] = [
     },
     slow_link("slow-link-1", "links of 200, 200 and 20 Mbit/s, 450 KB, 1 client", 1),
     slow_link("slow-link-8", "links of 200, 200 and 20 Mbit/s, 450 KB, 8 clients", 8),
+    Scenario {
+        links: Some([link(200.0, 4), link(40.0, 4), link(120.0, 4)]),
+        ..slow_link("unequal-4", "links of 200, 40 and 120 Mbit/s, 450 KB, 4 clients", 4)
+    },
+    Scenario {
+        links: Some([link(60.0, 4), link(250.0, 4), link(100.0, 4)]),
+        ..slow_link("unequal-10", "links of 60, 250 and 100 Mbit/s, 450 KB, 10 clients", 10)
+    },
     Scenario {
         fault: Some(Fault::LinksSwap),
         ..slow_link("moving-link", "like slow-link-8, but the slow link moves to node 1 halfway", 8)

@@ -7,6 +7,10 @@
 //! completion = max(alone, (open jobs + 1) × max(upload, download, service / workers))
 //! ```
 //!
+//! A new job also delays the client's jobs that share its link, once that link is the slowest stage. The node with the
+//! least *added time*, which is the completion plus that delay, gets the job. With a transfer of 20 ms, an `alone` time of
+//! 45 ms and two open jobs, a third takes 60 ms and delays each of the others by 15 ms, so it adds 90 ms.
+//!
 //! All times are in seconds. The terms are:
 //!
 //! - *Service time*: how long a worker needs for a job.
@@ -83,6 +87,8 @@ pub struct Candidate {
     /// Load that is not caused by jobs. It counts as that many jobs of mean size per worker.
     pub extra_load: NodeLoad,
     pub link: LinkEstimate,
+    /// How many of the open jobs belong to the client whose job is placed.
+    pub own_jobs: u32,
     pub last_used_at: MonotonicTime,
     /// The number of jobs that have ended since the node started. Its speed is based on them.
     pub jobs_ended: u64,
@@ -137,9 +143,15 @@ pub struct Prediction {
     pub completion: f64,
     /// The time in the node's job queue, which excludes waiting for the link.
     pub worker_wait: f64,
+    /// How much longer the client's other jobs on the link take in total.
+    pub delay_to_others: f64,
 }
 
 impl Prediction {
+    fn added_time(&self) -> f64 {
+        self.completion + self.delay_to_others
+    }
+
     /// Whether the job alone would take measurably longer than `time`.
     pub fn is_slower_than(&self, time: f64) -> bool {
         self.alone > time + noise_margin(time)
@@ -233,12 +245,13 @@ impl CompletionModel {
         let through_workers = worker_wait + service;
         // The link must carry the backlog, counted in jobs of this job's size, and then this job.
         let transfers_ahead = node.backlog.work.0 as f64 / work;
-        let through_link = transfer * (transfers_ahead + 1.0);
-        let completion = alone.max(through_workers).max(through_link);
-        Prediction { alone, completion, worker_wait }
+        let time_with = |transfers: f64| alone.max(through_workers).max(transfer * transfers);
+        let completion = time_with(transfers_ahead + 1.0);
+        let delay_to_others = f64::from(node.own_jobs) * (completion - time_with(transfers_ahead));
+        Prediction { alone, completion, worker_wait, delay_to_others }
     }
 
-    /// Returns the node for a new job: the earliest one, unless a node that is warming up has its turn.
+    /// Returns the node for a new job: the one where it adds the least time, unless a node that is warming up has its turn.
     pub fn choose<K: Copy + Eq>(&self, nodes: &[(K, Candidate)], job: JobSize) -> Option<Choice<K>> {
         let (next_in_turn, _) = nodes.iter().min_by_key(|(_, node)| node.last_used_at)?;
         let optimistic = nodes.iter().map(|(key, node)| {
@@ -253,7 +266,7 @@ impl CompletionModel {
         Some(Choice { node: *key, prediction: self.predict(node, job), reason })
     }
 
-    /// Returns the node that would complete the job first, according to the measurements so far.
+    /// Returns the node where the job would add the least time, according to the measurements so far.
     pub fn earliest<K: Copy>(&self, nodes: &[(K, Candidate)], job: JobSize) -> Option<Choice<K>> {
         let (index, reason) = self.select_best(nodes.iter().map(|(_, node)| *node), job)?;
         let (key, node) = &nodes[index];
@@ -261,7 +274,7 @@ impl CompletionModel {
     }
 
     /// Returns the index of the best node and the rule that selected it. Three rules narrow down the nodes until one is
-    /// left: earliest completion, least load, and least recent use (that node is likely to be free first).
+    /// left: least added time, least load, and least recent use (that node is likely to be free first).
     fn select_best(&self, nodes: impl Iterator<Item = Candidate>, job: JobSize) -> Option<(usize, PlacementReason)> {
         let mut nodes: Vec<_> = nodes.enumerate().collect();
         if let [(index, _)] = nodes[..] {
@@ -276,11 +289,11 @@ impl CompletionModel {
             }
         }
 
-        // Keep the nodes whose completion time is within noise of the earliest.
+        // Keep the nodes whose added time is within noise of the least.
         let predictions = nodes.iter().map(|(_, node)| self.predict(node, job));
-        let completions_with_noise = predictions.map(|times| times.completion + noise_margin(times.alone));
-        let latest_acceptable = completions_with_noise.reduce(f64::min)?;
-        nodes.retain(|(_, node)| self.predict(node, job).completion <= latest_acceptable);
+        let times_with_noise = predictions.map(|times| times.added_time() + noise_margin(times.alone));
+        let most_acceptable = times_with_noise.reduce(f64::min)?;
+        nodes.retain(|(_, node)| self.predict(node, job).added_time() <= most_acceptable);
         if let [(index, _)] = nodes[..] {
             return Some((index, PlacementReason::FinishesSooner));
         }
@@ -376,6 +389,15 @@ mod tests {
         assert_eq!(completion_ms(node(100, 1, 20)), 150.0, "a worker is free");
         assert_eq!(completion_ms(node(100, 9, 20)), 500.0, "the workers are the bottleneck");
         assert_eq!(completion_ms(node(100, 9, 80)), 800.0, "the link is the bottleneck");
+    }
+
+    #[test]
+    fn job_avoids_a_link_where_it_would_delay_others_by_more_than_it_gains() {
+        let with_own_jobs = |node: Candidate| Candidate { own_jobs: node.backlog.jobs, ..node };
+        let (fast, slow) = (node(1, 3, 20), node(1, 0, 45));
+        assert_eq!(choice(&[fast, slow]).node, 0, "the jobs are those of other clients");
+        assert_eq!(choice(&[with_own_jobs(fast), slow]).node, 1);
+        assert_eq!(choice(&[with_own_jobs(node(100, 9, 20))]).prediction.delay_to_others, 0.0, "the workers limit");
     }
 
     #[test]

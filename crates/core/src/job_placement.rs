@@ -302,6 +302,7 @@ impl NodeLoadEntry {
             backlog,
             extra_load: self.extra_load(),
             link: hint.link,
+            own_jobs: hint.open_jobs,
             last_used_at: self.last_placed_at,
             jobs_ended: self.ended_before_report().saturating_add(self.ended_since_report.into()),
         }

@@ -329,6 +329,36 @@ fn fast_links_upload_and_download_at_the_same_time() {
     assert!(mean >= 0.9, "{utilizations:.2?}");
 }
 
+/// The bound is the best fixed assignment of the clients to the links, with both directions always busy.
+#[test]
+fn unequal_links_carry_nearly_as_much_as_the_best_assignment_of_clients() {
+    let mut ratios = Vec::new();
+    for seed in seeds(quick_or_thorough(20, 60)) {
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let node_rates = [(); 3].map(|()| rng.random_range(20.0..300.0) * MBIT);
+        let (clients, bytes) = (rng.random_range(2..=12), 450_000.0);
+        let scenario = Scenario {
+            node_rates,
+            link: NodeLink { round_trip: 0.004, ..NodeLink::FAST },
+            queue_delay: 0.005,
+            work: 0.002,
+            warm_up: 3.0,
+            ..Scenario::behind_modem(1e5 * MBIT, 1e5 * MBIT, clients, bytes, 5.0)
+        };
+        let throughput = |rate: f64, clients: usize| {
+            let alone = scenario.link.round_trip + 2.0 * bytes / rate + scenario.work;
+            (clients as f64 / alone).min(rate / bytes)
+        };
+        let assignments = (0..=clients).flat_map(|a| (0..=clients - a).map(move |b| [a, b, clients - a - b]));
+        let total = |counts: [usize; 3]| node_rates.into_iter().zip(counts).map(|(rate, n)| throughput(rate, n)).sum();
+        let best: f64 = assignments.map(total).fold(0.0, f64::max);
+        let (ours, _) = scenario.run(scenario.workload);
+        ratios.push(ours / best);
+    }
+    let mean = ratios.iter().sum::<f64>() / ratios.len() as f64;
+    assert!(mean >= 0.9, "{ratios:.2?}");
+}
+
 #[test]
 fn small_jobs_do_not_idle_the_link() {
     let scenario = Scenario::behind_modem(5.0 * MBIT, 5.0 * MBIT, 12, 2e6, 100.0);

@@ -119,6 +119,8 @@ pub(super) struct Call {
     pub round: Option<Round>,
     /// The total time that the call's attempts have waited for room on the client's network link.
     pub link_wait: Duration,
+    /// Since when the unsent attempt has waited for its turn (`pacing.rs`).
+    pub waits_for_uplink_since: Option<MonotonicTime>,
     /// When the call last made progress. A stall timeout counts from this time.
     pub active_at: MonotonicTime,
     pub backoff_until: MonotonicTime,
@@ -156,6 +158,7 @@ impl Call {
             unsent_attempt: None,
             round: None,
             link_wait: Duration::ZERO,
+            waits_for_uplink_since: None,
             active_at: started_at,
             backoff_until: started_at,
             paid_hedges: 0,

@@ -10,7 +10,7 @@ mod tests;
 
 use std::time::Duration;
 
-use image_cloud_base::completion_time::{Candidate, CompletionModel, JobSize, LOAD_NOISE, Prediction};
+use image_cloud_base::completion_time::{Candidate, CompletionModel, JobSize, Prediction};
 use image_cloud_base::id::NodeLoad;
 use image_cloud_base::protocol::load::{JobWork, WorkReport};
 use image_cloud_base::protocol::placement::{LinkEstimate, NodeHint};
@@ -46,16 +46,12 @@ impl NodeTable {
         let other_clients = node.report.others;
         let jobs = other_clients.jobs.saturating_add(node.open_jobs.len() as u32);
         let work = JobWork(other_clients.work.0.saturating_add(node.open_work));
-        let mut link = self.link_estimate(now, node);
-        // The competing bytes date from the last placement. Only slow transfers are still running after that.
-        if self.is_congested(now) {
-            link = node.link.with_competition(link);
-        }
         Candidate {
             workers: node.report.workers,
             backlog: WorkReport { jobs, work, ..other_clients },
             extra_load: node.report.extra_load,
-            link,
+            link: self.link_estimate(now, node),
+            own_jobs: node.open_jobs.len() as u32,
             last_used_at: node.last_job_at,
             jobs_ended: node.report.jobs_ended,
         }
@@ -114,23 +110,18 @@ impl NodeTable {
 
     /// Returns the node among `allowed` that gets a new job.
     pub fn best(&self, now: MonotonicTime, job: JobSize, allowed: &[NodeIndex]) -> Option<(NodeIndex, Prediction)> {
-        let mut candidates = self.candidates(now, job, allowed);
-        // Short transfers count here too, unless they would send the job to a node that is busy with other things.
-        if have_equal_extra_load(&candidates) {
-            for (index, candidate) in &mut candidates {
-                candidate.link = self[*index].link.with_competition(candidate.link);
-            }
-        }
-        let model = self.model();
-        let index = model.choose(&candidates, job)?.node;
-        let prediction = model.predict(&self.describe_for_model(now, &self[index]), job);
-        Some((index, prediction))
+        let choice = self.model().choose(&self.candidates(now, job, allowed), job)?;
+        Some((choice.node, choice.prediction))
     }
 
     /// Returns the node among `allowed` that would complete a late job first. Unlike [`best`](Self::best), it never
-    /// prefers a node merely to take its first measurements.
+    /// prefers a node merely to take its first measurements, or to spare other jobs.
     pub fn earliest(&self, now: MonotonicTime, job: JobSize, allowed: &[NodeIndex]) -> Option<(NodeIndex, Prediction)> {
-        let choice = self.model().earliest(&self.candidates(now, job, allowed), job)?;
+        let mut candidates = self.candidates(now, job, allowed);
+        for (_, candidate) in &mut candidates {
+            candidate.own_jobs = 0;
+        }
+        let choice = self.model().earliest(&candidates, job)?;
         Some((choice.node, choice.prediction))
     }
 
@@ -262,14 +253,6 @@ impl NodeTable {
         let times: Vec<_> = self.active().filter_map(|(_, node)| node.report.others.service_time).collect();
         CompletionModel::new(times.iter().copied())
     }
-}
-
-/// Whether the candidates' loads other than jobs differ only by noise.
-fn have_equal_extra_load(candidates: &[(NodeIndex, Candidate)]) -> bool {
-    let loads = candidates.iter().map(|(_, candidate)| candidate.extra_load.hundredths());
-    let lowest = loads.clone().min().unwrap_or(0);
-    let highest = loads.max().unwrap_or(0);
-    highest - lowest < LOAD_NOISE
 }
 
 /// Whether a node has no jobs of this client, and little load beyond the `common_load` of all nodes (in hundredths).

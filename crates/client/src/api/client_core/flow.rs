@@ -175,12 +175,13 @@ impl ClientCore {
 
     pub(super) fn abandon_unsent_attempt(&mut self, call: &mut Call) {
         call.round = None;
+        call.waits_for_uplink_since = None;
         if let Some(id) = call.unsent_attempt.take() {
             self.transfers.end(id);
         }
     }
 
-    /// Sends the attempt, unless it must wait for the coordinator's placement.
+    /// Sends the attempt, unless it must wait for the coordinator's placement, or for its turn on the uplink.
     fn place_and_send(
         &mut self,
         now: MonotonicTime,
@@ -189,10 +190,6 @@ impl ClientCore {
         next: &NextAttempt,
     ) -> Result<(), Failure> {
         let is_unannounced_job = call.balanced_job().is_some() && call.round.is_none();
-        // Unless a faster node has already been picked, `place` compares the nodes, which needs each link's backlog.
-        if is_unannounced_job && !next.targets_faster_node {
-            self.transfers.update_competing_bytes(now, &mut self.nodes);
-        }
         let started_at = call.round.as_ref().map_or(now, |round| round.started_at);
 
         match self.place(now, call, next) {
@@ -213,6 +210,12 @@ impl ClientCore {
             Placement::Pending { recheck_at: Some(time) } => call.wake_by(time),
             Placement::Pending { recheck_at: None } => {}
             Placement::Node(node, placed_by) => {
+                if let Some(turn_at) = self.uplink_turn(now, call, node) {
+                    call.waits_for_uplink_since.get_or_insert(now);
+                    call.wake_by(turn_at);
+                    return Ok(());
+                }
+                self.reserve_uplink(now, call, node);
                 // The coordinator was not asked, so inform it of the client's choice.
                 if is_unannounced_job && let Some(node_id) = self.nodes[node].id {
                     self.announce(now, call, Purpose::Choice(node_id));
@@ -279,6 +282,9 @@ impl ClientCore {
 
         let link_wait = self.transfers.start(now, id, node, &self.nodes);
         call.link_wait += link_wait;
+        if let Some(since) = call.waits_for_uplink_since.take() {
+            call.link_wait += now.since(since);
+        }
         if let Some(size) = call.job_size() {
             self.nodes.open_job(now, node, id, size.work);
         }

@@ -60,8 +60,8 @@ pub(super) struct Link {
     pub slowed_at: MonotonicTime,
     /// The `micros_per_mb` of the client's fastest link, which is assumed until this link is known to be slower.
     pub assumed_micros_per_mb: u32,
-    /// The bytes of this client's transfers with which another job would share the link. Zero if they are unknown.
-    pub competing_bytes: u64,
+    /// When the next job may start its upload (`pacing.rs`).
+    pub upload_ends_at: MonotonicTime,
     /// All bytes that the node has received from this client.
     pub uploaded: u64,
     /// All bytes that this client has received from the node.
@@ -207,12 +207,6 @@ impl Link {
             round_trip_micros: if has_longer_round_trip { measured.round_trip_micros } else { micros(best_round_trip) },
             micros_per_mb: if has_lower_bandwidth { measured.micros_per_mb } else { self.assumed_micros_per_mb },
         }
-    }
-
-    /// Raises the estimate's round trip to cover the time for the `competing_bytes`.
-    pub fn with_competition(&self, estimate: LinkEstimate) -> LinkEstimate {
-        let competing_micros = (estimate.transfer_time(self.competing_bytes) * 1e6) as u32;
-        LinkEstimate { round_trip_micros: estimate.round_trip_micros.max(competing_micros), ..estimate }
     }
 }
 

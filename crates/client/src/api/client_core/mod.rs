@@ -37,6 +37,7 @@ mod messages;
 mod next_action;
 mod nodes;
 mod outcome;
+mod pacing;
 mod placement;
 mod retry_window;
 mod rules;

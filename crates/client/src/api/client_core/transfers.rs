@@ -27,7 +27,7 @@ use super::health::{JITTER, TICK_INTERVAL};
 use super::link::{HANDSHAKE_ROUND_TRIPS, RECORD_BYTES, STALL_TIMEOUT};
 use super::messages::{CallId, ExchangeId, Progress, ResponseHead};
 use super::nodes::{NodeIndex, NodeTable};
-use super::window::{Demand, Running, Window};
+use super::window::{Demand, Window};
 use crate::api::settings::ClientSettings;
 
 /// A transfer that is still moving after this time shows that the link is *congested*. The client then waits longer
@@ -144,37 +144,6 @@ impl Transfers {
     /// Whether another upload would probably start immediately.
     pub fn has_room(&self) -> bool {
         self.waiting.is_empty() && self.window.has_room()
-    }
-
-    /// Computes the bytes that a new job would compete with on each link. They steer it to an idle uplink. Otherwise,
-    /// the jobs of a link tend to upload together and then download together, which leaves one direction idle.
-    pub fn update_competing_bytes(&self, now: MonotonicTime, nodes: &mut NodeTable) {
-        for node in &mut nodes.all {
-            node.link.competing_bytes = 0;
-        }
-        if !self.are_bytes_left_known(now, nodes) {
-            return;
-        }
-        for transfer in self.open.values().filter(|transfer| transfer.phase != Phase::Admitted) {
-            let Some(Running { demand, upload_bytes_left, download_bytes_left, .. }) = transfer.remaining() else {
-                continue;
-            };
-            let expected_response = (demand.bytes as f64 * self.window.response_ratio()) as u64;
-            let response = download_bytes_left.unwrap_or(expected_response);
-            // Upload bytes count three times: sharing the uplink delays the new upload, this upload, and its response.
-            nodes[transfer.node].link.competing_bytes += 3 * upload_bytes_left + response;
-        }
-    }
-
-    /// Whether the bytes that seem to be left of the uploads are really still on their links.
-    ///
-    /// Probes follow the slow uploads of a congested link. A fast upload ends between two probes, so it seems to last
-    /// until its response begins. That is close enough only if jobs spend less time at their nodes than uploading.
-    fn are_bytes_left_known(&self, now: MonotonicTime, nodes: &NodeTable) -> bool {
-        if nodes.is_congested(now) {
-            return true;
-        }
-        nodes.all.iter().all(|node| self.window.is_upload_longer_than_time_at_node(node.link.measured(now)))
     }
 
     /// Accounts for the time since the last step. Call it before changing any transfer.

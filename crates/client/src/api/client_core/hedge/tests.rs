@@ -244,7 +244,9 @@ fn moving_upload_is_not_judged_by_the_other_transfers_to_its_node() {
         for time in (500..=3000).step_by(500) {
             photo.probe(time, 320 * time);
         }
-        photo.core.nodes[A].link.competing_bytes = other_transfers * ALL;
+        for id in 0..other_transfers {
+            photo.core.nodes.open_job(at(3000), A, 100 + id, JobWork(ALL));
+        }
         assert_eq!(photo.verdict(3000), (Status::Slow, Hedge::No), "beside {other_transfers} transfers");
     }
 }
@@ -301,11 +303,8 @@ fn next_photo_avoids_the_laptop_whose_link_is_backed_up() {
     photo.report(at(1000), A);
     photo.job_ms = 5000;
     photo.report(at(1000), B);
-    let size = JobSize { work: JobWork(ALL), bytes: 10_000 };
-    let ClientCore { nodes, transfers, .. } = &mut photo.core;
-    assert_eq!(nodes.best(at(1000), size, &[A, B]).unwrap().0, A);
-    transfers.update_competing_bytes(at(1000), nodes);
-    assert_eq!(nodes.best(at(1000), size, &[A, B]).unwrap().0, B);
+    let size = JobSize { work: JobWork(10_000), bytes: 10_000 };
+    assert_eq!(photo.core.nodes.best(at(1000), size, &[A, B]).unwrap().0, B);
 }
 
 #[test]
