@@ -1,4 +1,4 @@
-//! The coordinator's job placement: assigns each job to the Active node that is expected to complete it first.
+//! The coordinator's job placement: assigns each job to the Active node where it is expected to add the least time.
 //!
 //! A client *announces* its jobs to the coordinator, which picks a node for each one with
 //! [`NodeLoadTable::place`]. [`image_cloud_base::completion_time`] predicts the completion times from two

@@ -336,7 +336,7 @@ fn unequal_links_carry_nearly_as_much_as_the_best_assignment_of_clients() {
     for seed in seeds(quick_or_thorough(20, 60)) {
         let mut rng = SmallRng::seed_from_u64(seed);
         let node_rates = [(); 3].map(|()| rng.random_range(20.0..300.0) * MBIT);
-        let (clients, bytes) = (rng.random_range(2..=12), 450_000.0);
+        let (clients, bytes) = (rng.random_range(2..=if seed % 4 == 0 { 40 } else { 12 }), 450_000.0);
         let scenario = Scenario {
             node_rates,
             link: NodeLink { round_trip: 0.004, ..NodeLink::FAST },
@@ -356,7 +356,8 @@ fn unequal_links_carry_nearly_as_much_as_the_best_assignment_of_clients() {
         ratios.push(ours / best);
     }
     let mean = ratios.iter().sum::<f64>() / ratios.len() as f64;
-    assert!(mean >= 0.9, "{ratios:.2?}");
+    println!("mean {mean:.3} of {ratios:.2?}");
+    assert!(mean >= 0.9 && ratios.iter().all(|ratio| *ratio >= 0.8));
 }
 
 #[test]

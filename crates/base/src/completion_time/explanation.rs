@@ -43,6 +43,7 @@ impl ExplainedChoice {
         let mut equalized = self.candidates.clone();
         for (_, candidate) in &mut equalized {
             candidate.link = chosen.link;
+            candidate.own_jobs = 0;
         }
         let without_links = self.model.choose(&equalized, self.job)?;
         for (_, candidate) in &mut equalized {

@@ -61,6 +61,18 @@ pub(super) struct LogEntry {
     pub failure: Option<(MonotonicTime, NodeRequestError)>,
 }
 
+/// An attempt whose node is chosen.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Placed {
+    pub node: NodeIndex,
+    pub by: JobPlacementSource,
+    pub at: MonotonicTime,
+    /// How long choosing the node took.
+    pub took: Duration,
+    /// When its turn on the uplink starts (`pacing.rs`).
+    pub turn_at: MonotonicTime,
+}
+
 /// A job's wait for the responses to its announcement.
 #[derive(Debug)]
 pub(super) struct Round {
@@ -119,8 +131,8 @@ pub(super) struct Call {
     pub round: Option<Round>,
     /// The total time that the call's attempts have waited for room on the client's network link.
     pub link_wait: Duration,
-    /// Since when the unsent attempt has waited for its turn (`pacing.rs`).
-    pub waits_for_uplink_since: Option<MonotonicTime>,
+    /// The node of the unsent attempt, while that waits for its turn on the uplink.
+    pub placed: Option<Placed>,
     /// When the call last made progress. A stall timeout counts from this time.
     pub active_at: MonotonicTime,
     pub backoff_until: MonotonicTime,
@@ -158,7 +170,7 @@ impl Call {
             unsent_attempt: None,
             round: None,
             link_wait: Duration::ZERO,
-            waits_for_uplink_since: None,
+            placed: None,
             active_at: started_at,
             backoff_until: started_at,
             paid_hedges: 0,

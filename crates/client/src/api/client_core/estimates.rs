@@ -44,14 +44,15 @@ impl NodeTable {
     /// Describes a node for the model. Its backlog consists of this client's jobs and those of other clients.
     fn describe_for_model(&self, now: MonotonicTime, node: &Node) -> Candidate {
         let other_clients = node.report.others;
-        let jobs = other_clients.jobs.saturating_add(node.open_jobs.len() as u32);
-        let work = JobWork(other_clients.work.0.saturating_add(node.open_work));
+        let (own_jobs, own_work) = own_backlog(now, node);
+        let jobs = other_clients.jobs.saturating_add(own_jobs);
+        let work = JobWork(other_clients.work.0.saturating_add(own_work.0));
         Candidate {
             workers: node.report.workers,
             backlog: WorkReport { jobs, work, ..other_clients },
             extra_load: node.report.extra_load,
             link: self.link_estimate(now, node),
-            own_jobs: node.open_jobs.len() as u32,
+            own_jobs,
             last_used_at: node.last_job_at,
             jobs_ended: node.report.jobs_ended,
         }
@@ -80,11 +81,12 @@ impl NodeTable {
     pub fn hint(&self, now: MonotonicTime, node: &Node) -> Option<NodeHint> {
         let is_known_inactive = node.reported_at.is_some() && !node.report.is_active;
         let is_down = node.contact.is_silent() || is_known_inactive;
+        let (open_jobs, open_work) = own_backlog(now, node);
         Some(NodeHint {
             node: node.id?,
-            link: self.describe_for_model(now, node).link,
-            open_jobs: node.open_jobs.len() as u32,
-            open_work: JobWork(node.open_work),
+            link: self.link_estimate(now, node),
+            open_jobs,
+            open_work,
             jobs_ended: node.report.jobs_ended,
             // The smallest job size to keep away from the node. Zero covers all jobs.
             avoided_from: if is_down { Some(JobWork(0)) } else { node.min_failing_work(now) },
@@ -184,7 +186,7 @@ impl NodeTable {
         candidate.backlog.work = JobWork(work_ahead);
         candidate.extra_load = NodeLoad::default();
         // `attempt.rs` judges the job's transfers by their own progress. The link's estimate is for new jobs: it covers
-        // all open transfers in full, however little is left of them.
+        // the whole backlog, however little is left of its transfers.
         candidate.link = LinkEstimate::default();
 
         let jobs_including_this = jobs_ahead.saturating_add(1);
@@ -253,6 +255,17 @@ impl NodeTable {
         let times: Vec<_> = self.active().filter_map(|(_, node)| node.report.others.service_time).collect();
         CompletionModel::new(times.iter().copied())
     }
+}
+
+/// Returns the number and the size of this client's jobs that a node has, or that wait for their turn to upload to it.
+fn own_backlog(now: MonotonicTime, node: &Node) -> (u32, JobWork) {
+    let mut jobs = node.open_jobs.len() as u32;
+    let mut work = node.open_work;
+    for waiting in node.link.turns.waiting(now) {
+        jobs += 1;
+        work = work.saturating_add(waiting.0);
+    }
+    (jobs, JobWork(work))
 }
 
 /// Whether a node has no jobs of this client, and little load beyond the `common_load` of all nodes (in hundredths).

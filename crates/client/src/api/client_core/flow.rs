@@ -13,7 +13,7 @@ use image_cloud_base::time::MonotonicTime;
 use super::ClientCore;
 use super::announcer::Purpose;
 use super::attempt::{Assessment, OpenAttempt, Status};
-use super::call::{Call, Failure, HedgeRace, LogEntry, Round};
+use super::call::{Call, Failure, HedgeRace, LogEntry, Placed, Round};
 use super::hedge::NextAttempt;
 use super::messages::{Attempt, CallId, CallKind, ClientEffect, ExchangeId, JobPlacementSource};
 use super::next_action::Action;
@@ -175,7 +175,7 @@ impl ClientCore {
 
     pub(super) fn abandon_unsent_attempt(&mut self, call: &mut Call) {
         call.round = None;
-        call.waits_for_uplink_since = None;
+        call.placed = None;
         if let Some(id) = call.unsent_attempt.take() {
             self.transfers.end(id);
         }
@@ -189,6 +189,14 @@ impl ClientCore {
         id: ExchangeId,
         next: &NextAttempt,
     ) -> Result<(), Failure> {
+        // The node may have fallen silent while the attempt waited for its turn.
+        if let Some(placed) = call.placed.take()
+            && next.candidates.contains(&placed.node)
+            && !self.nodes[placed.node].contact.is_silent()
+        {
+            self.send_in_turn(now, call, id, next, placed);
+            return Ok(());
+        }
         let is_unannounced_job = call.balanced_job().is_some() && call.round.is_none();
         let started_at = call.round.as_ref().map_or(now, |round| round.started_at);
 
@@ -210,20 +218,13 @@ impl ClientCore {
             Placement::Pending { recheck_at: Some(time) } => call.wake_by(time),
             Placement::Pending { recheck_at: None } => {}
             Placement::Node(node, placed_by) => {
-                if let Some(turn_at) = self.uplink_turn(now, call, node) {
-                    call.waits_for_uplink_since.get_or_insert(now);
-                    call.wake_by(turn_at);
-                    return Ok(());
-                }
-                self.reserve_uplink(now, call, node);
                 // The coordinator was not asked, so inform it of the client's choice.
                 if is_unannounced_job && let Some(node_id) = self.nodes[node].id {
                     self.announce(now, call, Purpose::Choice(node_id));
                 }
-                call.log.push(LogEntry { node: Some(node), placed_by, started_at, sent_at: now, failure: None });
-                self.account_for_hedge(call, id, next);
-                self.cancel_stuck_attempt(now, call, node);
-                self.send(now, call, id, node);
+                let turn_at = self.take_turn(now, call, node);
+                let placed = Placed { node, by: placed_by, at: now, took: now.since(started_at), turn_at };
+                self.send_in_turn(now, call, id, next, placed);
             }
             Placement::Failed(error) => {
                 call.log.push(LogEntry {
@@ -239,6 +240,27 @@ impl ClientCore {
             }
         }
         Ok(())
+    }
+
+    fn send_in_turn(
+        &mut self,
+        now: MonotonicTime,
+        call: &mut Call,
+        id: ExchangeId,
+        next: &NextAttempt,
+        placed: Placed,
+    ) {
+        let Placed { node, by: placed_by, at, took, turn_at } = placed;
+        if now < turn_at {
+            call.placed = Some(placed);
+            call.wake_by(turn_at);
+            return;
+        }
+        call.link_wait += now.since(at);
+        call.log.push(LogEntry { node: Some(node), placed_by, started_at: now - took, sent_at: now, failure: None });
+        self.account_for_hedge(call, id, next);
+        self.cancel_stuck_attempt(now, call, node);
+        self.send(now, call, id, node);
     }
 
     /// Pays for the hedge `id`, and records which overdue attempts it competes with. Does nothing if no attempt is
@@ -282,9 +304,6 @@ impl ClientCore {
 
         let link_wait = self.transfers.start(now, id, node, &self.nodes);
         call.link_wait += link_wait;
-        if let Some(since) = call.waits_for_uplink_since.take() {
-            call.link_wait += now.since(since);
-        }
         if let Some(size) = call.job_size() {
             self.nodes.open_job(now, node, id, size.work);
         }

@@ -9,6 +9,7 @@ use image_cloud_base::protocol::placement::LinkEstimate;
 use image_cloud_base::time::MonotonicTime;
 
 use super::samples::{Sample, Samples, seconds_per_unit};
+use super::turns::Turns;
 
 /// A request on a new connection needs three round trips: TCP, TLS and HTTP.
 pub(super) const HANDSHAKE_ROUND_TRIPS: u32 = 3;
@@ -60,8 +61,7 @@ pub(super) struct Link {
     pub slowed_at: MonotonicTime,
     /// The `micros_per_mb` of the client's fastest link, which is assumed until this link is known to be slower.
     pub assumed_micros_per_mb: u32,
-    /// When the next job may start its upload (`pacing.rs`).
-    pub upload_ends_at: MonotonicTime,
+    pub turns: Turns,
     /// All bytes that the node has received from this client.
     pub uploaded: u64,
     /// All bytes that this client has received from the node.

@@ -43,6 +43,7 @@ mod retry_window;
 mod rules;
 mod samples;
 mod transfers;
+mod turns;
 mod window;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
