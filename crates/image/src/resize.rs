@@ -4,6 +4,7 @@
 use jpeg_encoder::{ColorType, Encoder, SamplingFactor};
 use serde::{Deserialize, Serialize};
 
+use crate::ImageFileFormat;
 use crate::buffer_pool::BufferPool;
 use crate::decode::{decode_unoriented, swaps_axes};
 use crate::error::ImageError;
@@ -123,6 +124,7 @@ impl<'a> EncodedPhoto<'a> {
         Ok(DownscaledImage {
             raster: raster.orient(orientation),
             icc_profile,
+            is_photo: info.format == ImageFileFormat::Jpeg,
             original_dimensions: if is_transposed { (info.height, info.width) } else { (info.width, info.height) },
         })
     }
@@ -133,6 +135,8 @@ impl<'a> EncodedPhoto<'a> {
 pub struct DownscaledImage {
     raster: Raster,
     icc_profile: Option<Vec<u8>>,
+    /// Whether the file was a JPEG. Any other may be a screenshot, whose text subsampled color would blur.
+    is_photo: bool,
     original_dimensions: (u32, u32),
 }
 
@@ -191,8 +195,7 @@ impl DownscaledImage {
     fn encode(&self, raster: &Raster, quality: u8, max_profile_bytes: usize) -> Vec<u8> {
         let mut jpeg = Vec::new();
         let mut encoder = Encoder::new(&mut jpeg, quality);
-        // Subsampled color would blur the text of a screenshot.
-        encoder.set_sampling_factor(SamplingFactor::R_4_4_4);
+        encoder.set_sampling_factor(if self.is_photo { SamplingFactor::R_4_2_0 } else { SamplingFactor::R_4_4_4 });
         if let Some(profile) = &self.icc_profile
             && profile.len() <= max_profile_bytes
         {
@@ -233,6 +236,17 @@ fn scaled_size((width, height): (usize, usize), factor: f64) -> (usize, usize) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn screenshot_keeps_the_color_of_thin_lines() {
+        let color = |x: u32| if x.is_multiple_of(2) { [255, 0, 0] } else { [0, 0, 255] };
+        let mut png = std::io::Cursor::new(Vec::new());
+        image::RgbImage::from_fn(32, 32, |x, _| color(x).into()).write_to(&mut png, image::ImageFormat::Png).unwrap();
+        let jpeg = decode_still(png.get_ref(), &ImageSizeLimits::default()).unwrap().unwrap().to_jpeg();
+        for (x, _, pixel) in image::load_from_memory(&jpeg).unwrap().to_rgb8().enumerate_pixels() {
+            assert!(pixel.0.iter().zip(color(x)).all(|(actual, expected)| actual.abs_diff(expected) < 40), "{pixel:?}");
+        }
+    }
 
     #[test]
     fn elongated_images_keep_a_readable_short_side() {
