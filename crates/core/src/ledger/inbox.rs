@@ -52,9 +52,9 @@ pub struct InboxTable {
     /// Index of each user's sent and received items.
     #[serde(skip_serializing)]
     by_user: OrdSet<(UserId, u64)>,
-    /// Index of open items by sender and recipient.
+    /// Index of the images and numbers of open items. It has no empty sets.
     #[serde(skip_serializing)]
-    open: OrdSet<(UserId, UserId, u64)>,
+    open: OrdMap<OpenItemGroup, OrdSet<(ImageId, u64)>>,
     /// Index of items by sender and request ID, which detects retried commands.
     #[serde(skip_serializing)]
     by_request_id: OrdMap<(UserId, RequestId), u64>,
@@ -72,6 +72,14 @@ pub struct InboxTable {
     /// The offers' blobs. Serialized separately at the end of a snapshot, if the cluster version supports them.
     #[serde(skip_serializing)]
     offer_blobs: OfferBlobTable,
+}
+
+/// The items that share one limit on how many can be open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct OpenItemGroup {
+    from: UserId,
+    to: UserId,
+    is_view_request: bool,
 }
 
 /// The snapshot representation of the table, without the derived indexes.
@@ -141,6 +149,10 @@ impl InboxRecord {
 
     fn is_view_request(&self) -> bool {
         matches!(self.letter.matter, InboxItemKind::Request { .. })
+    }
+
+    fn group(&self) -> OpenItemGroup {
+        OpenItemGroup { from: self.from, to: self.letter.to, is_view_request: self.is_view_request() }
     }
 }
 
@@ -337,9 +349,7 @@ impl InboxTable {
             return Err(LedgerError::NoSuchUser);
         }
 
-        let open_items: Vec<(u64, ImageId)> = self.similar_open_items(&new_record).collect();
-        let number_for_same_image =
-            open_items.iter().find(|(_, image)| *image == item.image).map(|(number, _)| *number);
+        let number_for_same_image = self.find_open_item(new_record.group(), item.image);
         if let Some(number) = number_for_same_image
             && self.items.get(&number).is_some_and(|record| record.letter.matter == item.matter)
         {
@@ -351,7 +361,8 @@ impl InboxTable {
 
         let max_open = if new_record.is_view_request() { MAX_OPEN_REQUESTS } else { MAX_OPEN_OFFERS };
         let adds_open_item = number_for_same_image.is_none();
-        if adds_open_item && open_items.len() >= max_open {
+        let open_count = self.open.get(&new_record.group()).map_or(0, OrdSet::len);
+        if adds_open_item && open_count >= max_open {
             return Err(LedgerError::TooManyLetters);
         }
         let used_bytes = self.sender_bytes(caller) + images.owner_bytes(caller);
@@ -369,15 +380,10 @@ impl InboxTable {
         Ok(self.last_number)
     }
 
-    /// Returns the number and image of each open item that has the same sender, recipient and kind (view request or
-    /// offer) as `new_record`.
-    fn similar_open_items(&self, new_record: &InboxRecord) -> impl Iterator<Item = (u64, ImageId)> {
-        let (from, to) = (new_record.from, new_record.letter.to);
-        let numbers = self.open.range((from, to, 0)..=(from, to, u64::MAX)).map(|(_, _, number)| *number);
-        let records = numbers.filter_map(|number| Some((number, self.items.get(&number)?)));
-        records
-            .filter(move |(_, record)| record.is_view_request() == new_record.is_view_request())
-            .map(|(number, record)| (number, record.letter.image))
+    fn find_open_item(&self, group: OpenItemGroup, image: ImageId) -> Option<u64> {
+        let open_items = self.open.get(&group)?;
+        let (_, number) = open_items.range((image, 0)..=(image, u64::MAX)).next()?;
+        Some(*number)
     }
 
     /// Approximate size of the items that the user sent, in bytes.
@@ -406,7 +412,7 @@ impl InboxTable {
         self.by_user.insert((from, number));
         self.by_user.insert((to, number));
         if record.state == InboxItemState::Open {
-            self.open.insert((from, to, number));
+            self.open.entry(record.group()).or_default().insert((record.letter.image, number));
         }
         self.by_request_id.insert((from, record.id), number);
         self.items_by_expiry.insert((record.expires_at(), number));
@@ -422,7 +428,12 @@ impl InboxTable {
         let (from, to) = (record.from, record.letter.to);
         self.by_user.remove(&(from, number));
         self.by_user.remove(&(to, number));
-        self.open.remove(&(from, to, number));
+        if let Some(open_items) = self.open.get_mut(&record.group()) {
+            open_items.remove(&(record.letter.image, number));
+            if open_items.is_empty() {
+                self.open.remove(&record.group());
+            }
+        }
         self.by_request_id.remove(&(from, record.id));
         self.items_by_expiry.remove(&(record.expires_at(), number));
         self.footprint_bytes -= record.footprint_bytes();
