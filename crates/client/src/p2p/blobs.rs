@@ -19,6 +19,9 @@ const MAX_FAILURES: usize = 6;
 /// For this long after the last progress, a timeout does not count as a failure.
 const TIMEOUT_GRACE_PERIOD: Duration = Duration::from_secs(90);
 
+/// How often a download saves what it has received, so that it can resume. A faster one writes only the decrypted file.
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+
 const CORRUPT_BLOB_REASON: &str = "it is corrupt";
 
 /// An error from downloading a blob.
@@ -50,12 +53,14 @@ pub async fn fetch_from_cluster(
     let mut limit = ResumeLimit { last_progress_at: now(), ..ResumeLimit::default() };
     while limit.allows_attempt() {
         let mut partial = PartialDownload::open(path, blob.file.hash, blob.file.bytes)?;
-        let end = download_remaining(session, offer.number, &mut partial, progress).await?;
+        let mut content = partial.read_contents()?;
+        let end = download_remaining(session, offer.number, &mut partial, &mut content, progress).await?;
         let timed_out = matches!(end, DownloadEnd::Interrupted(NodeRequestError::Timeout(_)));
-        limit.record_attempt(now(), partial.received(), timed_out);
+        limit.record_attempt(now(), content.len() as u64, timed_out);
 
-        if partial.remaining() > 0 {
-            let is_empty = partial.received() == 0;
+        if (content.len() as u64) < blob.file.bytes {
+            partial.catch_up(&content)?;
+            let is_empty = content.is_empty();
             if is_empty {
                 partial.delete();
             }
@@ -71,13 +76,11 @@ pub async fn fetch_from_cluster(
             continue;
         }
 
-        if !partial.has_hash(blob.file.hash) {
-            partial.delete();
+        partial.delete();
+        if blake3::hash(&content) != blob.file.hash.0 {
             last_error = unavailable(CORRUPT_BLOB_REASON);
             continue;
         }
-        let mut content = partial.read_contents()?;
-        partial.delete();
 
         let encrypted_metadata = split_off_metadata(&mut content, offer.bytes);
         let metadata = PreviewMetadata::open(&encrypted_metadata, &key);
@@ -158,11 +161,13 @@ enum DownloadEnd {
     Interrupted(NodeRequestError),
 }
 
-/// Downloads the rest of an offer's blob. Fails only on a disk error or if the caller cancels.
+/// Appends the rest of an offer's blob to `content`, which starts out equal to `partial`. Fails only on a disk error or
+/// if the caller cancels.
 async fn download_remaining(
     session: &UserSession,
     offer_number: u64,
     partial: &mut PartialDownload,
+    content: &mut Vec<u8>,
     progress: &DownloadProgressFn<'_>,
 ) -> Result<DownloadEnd, P2pTransferError> {
     if partial.remaining() == 0 {
@@ -176,14 +181,20 @@ async fn download_remaining(
     if response.content_length() != Some(partial.remaining()) {
         return Ok(DownloadEnd::NotServed("its size does not match the offer".to_owned()));
     }
+    let mut saved_at = now();
     loop {
         let chunk = match session.cluster.read_blob_chunk(&mut response).await {
             Ok(Some(chunk)) => chunk,
             Ok(None) => return Ok(DownloadEnd::Finished),
             Err(cause) => return Ok(DownloadEnd::Interrupted(cause)),
         };
-        partial.append(&chunk)?;
-        if progress(partial.received()).is_break() {
+        content.extend_from_slice(&chunk);
+        let is_stopped = progress(content.len() as u64).is_break();
+        if is_stopped || now().since(saved_at) >= SAVE_INTERVAL {
+            partial.catch_up(content)?;
+            saved_at = now();
+        }
+        if is_stopped {
             return Err(P2pTransferError::Stopped { have: partial.received() });
         }
     }
