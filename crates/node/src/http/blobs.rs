@@ -109,23 +109,20 @@ pub async fn get(
     let BlobDownloadQuery { offer, offset } = query.into_inner();
     node.rights.check_offer_not_ended(signer.user, offer).await?;
     let blob_service = &node.kept;
-    let download = blob_service.open_offer(signer.user, offer).await?;
-    download_response(download, offset, node.into_inner())
+    let download = blob_service.open_offer(signer.user, offer, offset).await?;
+    download_response(download, node.into_inner())
 }
 
-/// Streams a blob from `offset`, aborting if a simulated failure of the node starts.
-pub(super) fn download_response(
-    download: BlobDownload,
-    offset: u64,
-    node: Arc<Node>,
-) -> Result<HttpResponse, ApiError> {
+/// Streams a blob, aborting if a simulated failure of the node starts.
+pub(super) fn download_response(download: BlobDownload, node: Arc<Node>) -> Result<HttpResponse, ApiError> {
     let bytes = download.blob.bytes;
+    let offset = download.offset;
     let Some(remaining) = bytes.checked_sub(offset) else {
         let detail = format!("from={offset} is beyond the end of the file ({bytes} bytes)");
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     };
     let chunks = download
-        .into_stream(offset)
+        .into_stream()
         .map_err(|error| ApiError::new(ProblemCode::Internal, format!("cannot read the image: {error}")))?;
 
     let failures_at_start = node.shared.failures();

@@ -92,7 +92,7 @@ pub async fn read_record(
 ) -> Result<HttpResponse, ApiError> {
     let signer = signature_auth::authenticate_without_body(&node, &request).await?;
     let download = node.rights.open_record_part(signer.user, query.part).await?;
-    download_response(download, 0, node.into_inner())
+    download_response(download, node.into_inner())
 }
 
 /// Change the caller's record

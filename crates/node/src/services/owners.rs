@@ -49,7 +49,8 @@ impl RightsService {
         let (_, ledger) = self.ledger.raft.ledger();
         let blob = ledger.owners().record(owner).filter_map(RecordPart::blob).find(|blob| blob.hash == hash);
         let blob = blob.ok_or_else(|| ProblemDetails::new(ProblemCode::NotFound, "your record has no such part"))?;
-        self.blobs().open_referenced(blob).await
+        let offset = 0;
+        self.blobs().open_referenced(blob, offset).await
     }
 
     pub(crate) async fn raise_fence(&self, signer: AuthenticatedUser) -> Result<OwnerChangeResponse, ProblemDetails> {

@@ -215,6 +215,7 @@ impl RightsService {
         &self,
         link_id: UserId,
         hash: FileHash,
+        offset: u64,
     ) -> Result<BlobDownload, ProblemDetails> {
         let ledger = self.catch_up_and_read_ledger().await?;
         let link = ledger.active_link(link_id).ok_or_else(link_not_found)?;
@@ -227,7 +228,7 @@ impl RightsService {
             }
         }
         let file = link.file(hash).ok_or_else(link_not_found)?;
-        self.blobs().open_linked(link_id, file).await
+        self.blobs().open_linked(link_id, file, offset.min(file.bytes)).await
     }
 
     /// Uses one view of a share link and returns the image's data key. That key alone does not decrypt the stored blob,

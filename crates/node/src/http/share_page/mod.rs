@@ -142,9 +142,8 @@ async fn get_blob(
     let link = link_id_after_recovery(&node, &request).await?;
     let hash_text = request.match_info().query("hash");
     let hash: FileHash = hash_text.parse().map_err(|error: String| ApiError::new(ProblemCode::BadRequest, error))?;
-    let download = node.rights.download_link_blob(link, hash).await.map_err(hide_storage_error)?;
-    let offset = query.from.min(download.blob.bytes);
-    download_response(download, offset, node.into_inner())
+    let download = node.rights.download_link_blob(link, hash, query.from).await.map_err(hide_storage_error)?;
+    download_response(download, node.into_inner())
 }
 
 /// Turns a failure of the node's storage into a response that the page retries. The original error names the bucket or

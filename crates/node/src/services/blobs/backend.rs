@@ -50,8 +50,8 @@ pub(super) trait BlobBackend: Send + Sync {
     /// Stores a batch of small blobs, skipping any whose content does not match its hash. Returns the stored blobs.
     fn write_batch(&self, blobs: Vec<(BlobRef, Bytes)>) -> BackendFuture<'_, Vec<BlobRef>>;
 
-    /// Opens a blob for reading. Returns `None` if there is no intact copy.
-    fn open(&self, blob: BlobRef) -> BackendFuture<'_, Option<StoredCopy>>;
+    /// Opens a blob for reading from `offset`. Returns `None` if there is no intact copy.
+    fn open(&self, blob: BlobRef, offset: u64) -> BackendFuture<'_, Option<StoredCopy>>;
 
     /// Reads one chunk of each blob for a peer, from the given offset.
     fn read_chunks(&self, requests: Vec<(BlobRef, u64)>) -> BackendFuture<'_, Vec<BlobChunk>>;
@@ -90,10 +90,10 @@ pub(super) trait BlobBackend: Send + Sync {
 
 /// A copy that is ready to be read.
 pub(super) enum StoredCopy {
-    /// A file that has just been verified.
+    /// A file that has just been verified. The reader seeks to the offset.
     File(File),
-    /// Streams the bytes from an offset. The stream completes only if the blob is intact.
-    Stream(Box<dyn FnOnce(u64) -> BoxStream<'static, io::Result<Bytes>> + Send>),
+    /// The bytes from the offset. A stream of the whole blob completes only if it is intact.
+    Stream(BoxStream<'static, io::Result<Bytes>>),
 }
 
 /// The fixed properties of a backend.

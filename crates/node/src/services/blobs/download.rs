@@ -29,6 +29,8 @@ const READ_BYTES: usize = 256 << 10;
 /// A blob that is ready to be sent.
 pub(crate) struct BlobDownload {
     pub blob: BlobRef,
+    /// The first byte to send. It may be beyond the end.
+    pub offset: u64,
     origin: Origin,
     permit: BlobTransferPermit,
 }
@@ -40,9 +42,9 @@ enum Origin {
 }
 
 impl BlobDownload {
-    /// Streams the bytes from `offset`. The stream completes only if the blob is intact.
-    pub fn into_stream(self, offset: u64) -> io::Result<BoxStream<'static, io::Result<Bytes>>> {
-        let BlobDownload { blob, origin, permit } = self;
+    /// Streams the bytes from `offset`. A stream of the whole blob completes only if it is intact.
+    pub fn into_stream(self) -> io::Result<BoxStream<'static, io::Result<Bytes>>> {
+        let BlobDownload { blob, offset, origin, permit } = self;
         let chunks = match origin {
             Origin::Local(StoredCopy::File(mut file)) => {
                 file.seek(SeekFrom::Start(offset))?;
@@ -51,7 +53,7 @@ impl BlobDownload {
                 stream::iter(chunks).boxed()
             }
             Origin::Peer(source, first_chunk) => verify_stream(source.stream(blob, Some(first_chunk)), blob, offset),
-            Origin::Local(StoredCopy::Stream(stream_from)) => stream_from(offset),
+            Origin::Local(StoredCopy::Stream(chunks)) => chunks,
         };
         let chunks_with_permit = chunks.inspect(move |_| {
             // Mentioning the permit moves it into this closure, so it is released only when the stream is dropped.
@@ -64,7 +66,12 @@ impl BlobDownload {
 impl BlobService {
     /// Opens the blob of an offer that `user` sent or received. `offer` can also be the number of a share link, whose
     /// blob is the list of its images.
-    pub(crate) async fn open_offer(&self, user: UserId, offer: u64) -> Result<BlobDownload, ProblemDetails> {
+    pub(crate) async fn open_offer(
+        &self,
+        user: UserId,
+        offer: u64,
+        offset: u64,
+    ) -> Result<BlobDownload, ProblemDetails> {
         // An offer's blob never changes, so the local ledger is enough for a known offer. Any other number may be a new
         // offer or a share link, whose list can lose images. Both require catching up with the leader first.
         let (_, is_known_offer) = self.ledger.raft.read(|ledger| ledger.inbox().offer_blobs().offer(offer).is_some());
@@ -73,24 +80,29 @@ impl BlobService {
         }
         let (_, blob) = self.ledger.raft.read(|ledger| ledger.find_blob(user, offer));
         let not_found = || ProblemDetails::new(ProblemCode::NotFound, format!("no image is stored for offer {offer}"));
-        self.open_referenced(blob.ok_or_else(not_found)?).await
+        self.open_referenced(blob.ok_or_else(not_found)?, offset).await
     }
 
     /// Opens a blob that the ledger references. The caller has checked the permission to read it.
-    pub(crate) async fn open_referenced(&self, blob: BlobRef) -> Result<BlobDownload, ProblemDetails> {
+    pub(crate) async fn open_referenced(&self, blob: BlobRef, offset: u64) -> Result<BlobDownload, ProblemDetails> {
         let permit = BlobTransferPermit { _global: Self::acquire(&self.transfer_permits).await?, _per_link: None };
-        self.open_download(permit, blob).await
+        self.open_download(permit, blob, offset).await
     }
 
     /// Opens a blob of a share link.
-    pub(crate) async fn open_linked(&self, link_id: UserId, blob: BlobRef) -> Result<BlobDownload, ProblemDetails> {
+    pub(crate) async fn open_linked(
+        &self,
+        link_id: UserId,
+        blob: BlobRef,
+        offset: u64,
+    ) -> Result<BlobDownload, ProblemDetails> {
         // Acquire the per-link permit first, so that waiting requests hold no permits that other links need.
         let link_permit = Self::acquire(&self.link_semaphore(link_id)).await?;
         let permit = BlobTransferPermit {
             _global: Self::acquire(&self.link_download_permits).await?,
             _per_link: Some(link_permit),
         };
-        self.open_download(permit, blob).await
+        self.open_download(permit, blob, offset).await
     }
 
     /// Returns the semaphore that a link's downloads share. It exists only while a download holds or awaits a permit.
@@ -106,17 +118,22 @@ impl BlobService {
     }
 
     /// Opens the local copy, or else finds a peer that has one. If no peer does, fails with the local error.
-    async fn open_download(&self, permit: BlobTransferPermit, blob: BlobRef) -> Result<BlobDownload, ProblemDetails> {
-        let local_error = match self.backend.open(blob).await {
-            Ok(Some(copy)) => return Ok(BlobDownload { blob, origin: Origin::Local(copy), permit }),
+    async fn open_download(
+        &self,
+        permit: BlobTransferPermit,
+        blob: BlobRef,
+        offset: u64,
+    ) -> Result<BlobDownload, ProblemDetails> {
+        let local_error = match self.backend.open(blob, offset).await {
+            Ok(Some(copy)) => return Ok(BlobDownload { blob, offset, origin: Origin::Local(copy), permit }),
             Ok(None) => unavailable(),
             Err(error) => store_problem(error),
         };
         for source in self.sources(blob) {
-            let offset = 0;
-            let mut chunks = source.request_chunks(vec![(blob, offset)]).await;
+            let start_of_blob = 0;
+            let mut chunks = source.request_chunks(vec![(blob, start_of_blob)]).await;
             if let Some(BlobChunk::Data(first_chunk)) = chunks.pop() {
-                return Ok(BlobDownload { blob, origin: Origin::Peer(source, first_chunk), permit });
+                return Ok(BlobDownload { blob, offset, origin: Origin::Peer(source, first_chunk), permit });
             }
         }
         Err(local_error)

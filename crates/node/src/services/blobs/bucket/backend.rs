@@ -301,11 +301,11 @@ impl BlobBackend for BucketBackend {
         })
     }
 
-    fn open(&self, blob: BlobRef) -> BackendFuture<'_, Option<StoredCopy>> {
+    fn open(&self, blob: BlobRef, offset: u64) -> BackendFuture<'_, Option<StoredCopy>> {
         self.to_backend_future(async move {
-            let from_bucket = self.claim_cached().and_then(|()| self.bucket.open(blob)).await;
-            if let Ok(Some(object)) = from_bucket {
-                return Ok(Some(StoredCopy::Stream(Box::new(|offset| object.into_stream(offset)))));
+            let from_bucket = self.claim_cached().and_then(|()| self.bucket.open(blob, offset)).await;
+            if let Ok(Some(chunks)) = from_bucket {
+                return Ok(Some(StoredCopy::Stream(chunks)));
             }
             if let Ok(Some(file)) = self.open_former(blob).await {
                 return Ok(Some(StoredCopy::File(file)));

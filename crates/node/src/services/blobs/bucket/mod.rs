@@ -271,8 +271,28 @@ impl Bucket {
         Ok(false)
     }
 
-    /// Starts a download. Returns `None` if the blob is absent or known to be corrupt.
-    async fn open(&self, blob: BlobRef) -> io::Result<Option<BucketObject>> {
+    /// Starts a download from `offset`. Returns `None` if the blob is absent or known to be corrupt.
+    async fn open(&self, blob: BlobRef, offset: u64) -> io::Result<Option<Chunks>> {
+        let is_part = (1..blob.bytes).contains(&offset);
+        let chunks = if is_part { self.open_part(blob, offset).await? } else { self.open_whole(blob, offset).await? };
+        if chunks.is_none() {
+            self.state.lock().needs_repair.insert(blob);
+        }
+        Ok(chunks)
+    }
+
+    /// A part, such as a thumbnail, cannot be checked against the hash. Its reader detects corruption.
+    async fn open_part(&self, blob: BlobRef, offset: u64) -> io::Result<Option<Chunks>> {
+        let is_usable = self.restore(blob).await?;
+        if !is_usable {
+            return Ok(None);
+        }
+        let (_, chunks) = self.client.get(&blob.hash.to_string(), Some(offset..blob.bytes)).await?;
+        Ok(Some(chunks))
+    }
+
+    /// Reads every byte, and yields those from `offset`. The stream completes only if the blob is intact.
+    async fn open_whole(&self, blob: BlobRef, offset: u64) -> io::Result<Option<Chunks>> {
         let key = blob.hash.to_string();
         let mut object = ignore_not_found(self.client.get(&key, WHOLE_OBJECT).await)?;
         if object.is_none() {
@@ -281,18 +301,20 @@ impl Bucket {
                 object = Some(self.client.get(&key, WHOLE_OBJECT).await?);
             }
         }
-        let Some((info, chunks)) = object.filter(|(info, _)| self.is_usable(blob, info)) else {
-            self.state.lock().needs_repair.insert(blob);
-            return Ok(None);
+        let Some((info, chunks)) = object.filter(|(info, _)| self.is_usable(blob, info)) else { return Ok(None) };
+        let bucket = self.clone();
+        let record_corruption = move |error: &io::Error| {
+            if error.kind() == ErrorKind::InvalidData {
+                bucket.record_corruption(blob, &info);
+            }
         };
-        Ok(Some(BucketObject { bucket: self.clone(), blob, info, chunks }))
+        Ok(Some(verify_stream(chunks, blob, offset).inspect_err(record_corruption).boxed()))
     }
 
     /// Reads the whole blob, and returns whether it is intact.
     pub async fn verify(&self, blob: BlobRef) -> io::Result<bool> {
-        let Some(object) = self.open(blob).await? else { return Ok(false) };
         // A stream that starts at the end of the blob hashes every byte, but yields none.
-        let chunks = object.into_stream(blob.bytes);
+        let Some(chunks) = self.open(blob, blob.bytes).await? else { return Ok(false) };
         match spawn(&self.runtime, read_to_end(chunks)).await {
             Ok(_) => Ok(true),
             Err(error) if error.kind() == ErrorKind::InvalidData => Ok(false),
@@ -313,28 +335,6 @@ impl Bucket {
         }
         let (_, chunks) = self.client.get(&blob.hash.to_string(), Some(range)).await?;
         read_to_end(chunks).await.map(Some)
-    }
-}
-
-/// An object whose content is about to be read.
-struct BucketObject {
-    bucket: Bucket,
-    blob: BlobRef,
-    info: ObjectInfo,
-    chunks: Chunks,
-}
-
-impl BucketObject {
-    /// Streams the bytes from `offset`. The stream completes only if the blob is intact.
-    pub fn into_stream(self, offset: u64) -> Chunks {
-        let BucketObject { bucket, blob, info, chunks } = self;
-        verify_stream(chunks, blob, offset)
-            .inspect_err(move |error| {
-                if error.kind() == ErrorKind::InvalidData {
-                    bucket.record_corruption(blob, &info);
-                }
-            })
-            .boxed()
     }
 }
 

@@ -197,7 +197,7 @@ impl BlobBackend for DirectoryBackend {
         self.with_directory(move |_, directory| directory.store.write_batch(&blobs))
     }
 
-    fn open(&self, blob: BlobRef) -> BackendFuture<'_, Option<StoredCopy>> {
+    fn open(&self, blob: BlobRef, _offset: u64) -> BackendFuture<'_, Option<StoredCopy>> {
         let open = self.with_directory(move |monitor, directory| Ok(monitor.open(directory, blob).ok()));
         Box::pin(async move {
             match open.await {

@@ -106,7 +106,7 @@ async fn errors_name_their_cause_and_omit_the_response_body() {
         (404, "NoSuchBucket", "create the bucket"),
     ] {
         let bucket = mock_bucket(TIMEOUTS, move |_| error(status, code)).await;
-        for error in [bucket.open(BLOB).await.err().unwrap(), bucket.list().await.unwrap_err()] {
+        for error in [bucket.open(BLOB, 0).await.err().unwrap(), bucket.list().await.unwrap_err()] {
             let text = error.to_string();
             assert!(text.contains(&format!("({code}); hint: ")) && text.contains(hint), "{text}");
             assert!(!text.contains("echoed-token") && !text.contains("127.0.0.1"), "{text}");

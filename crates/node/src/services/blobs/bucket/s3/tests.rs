@@ -61,10 +61,24 @@ async fn only_a_complete_and_matching_upload_is_stored() {
 async fn corrupt_object_counts_as_absent_until_it_is_replaced() {
     let (bucket, blob) = (claimed_bucket().await, blob_ref(b"image"));
     bucket.write(&blob.hash.to_string(), "imagE".into()).await.unwrap();
-    assert!(bucket.open(blob).await.unwrap().unwrap().into_stream(2).try_next().await.is_err());
+    assert!(bucket.open(blob, 0).await.unwrap().unwrap().try_next().await.is_err());
+    assert!(bucket.open(blob, 2).await.unwrap().is_none());
     assert!(!bucket.restore(blob).await.unwrap());
     put(&bucket, blob, b"image").await.unwrap();
     assert_eq!(bucket.read_chunk(blob, 2).await.unwrap().unwrap(), b"age");
+}
+
+#[tokio::test]
+async fn download_from_an_offset_reads_no_earlier_byte() {
+    let (bucket, blob) = (claimed_bucket().await, blob_ref(b"image"));
+    // Reading the first byte would fail the download.
+    bucket.write(&blob.hash.to_string(), "Image".into()).await.unwrap();
+    for offset in 1..5 {
+        let chunks = bucket.open(blob, offset as u64).await.unwrap().unwrap();
+        assert_eq!(super::super::read_to_end(chunks).await.unwrap(), b"image"[offset..]);
+    }
+    bucket.write(&blob.hash.to_string(), "im".into()).await.unwrap();
+    assert!(bucket.open(blob, 3).await.unwrap().is_none());
 }
 
 #[tokio::test]
