@@ -267,6 +267,17 @@ async fn restored_photo_stays_free_when_it_becomes_related_to_a_revoked_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn album_that_gives_nothing_does_not_say_that_it_shared() {
+    let fixture = start().await;
+    alice(&fixture, "share @trip --to bob=3").await;
+    alice(&fixture, "revoke @trip bob").await;
+    save(&fixture, "copies/a.png", &fixture.read("trip/a.png"));
+    save(&fixture, "copies/b.png", &fixture.read("trip/b.png"));
+    let output = fixture.run_expecting(5, "album Trip @copies --to bob=3 --user alice").await;
+    assert!(output.contains("nothing was given") && !output.contains("shared 2"), "{output}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn album_link_with_only_withheld_photos_is_created_with_the_next_one_unless_it_is_removed() {
     let fixture = start().await;
     alice(&fixture, "album Trip @trip/a.png --link Gran=2").await;

@@ -193,6 +193,11 @@ impl Batch {
         tally.succeeded = tally.succeeded.max(count);
     }
 
+    /// Keeps the summary from claiming successes that turned out to achieve nothing.
+    pub fn clear_success_count(&self) {
+        self.tally.lock().succeeded = 0;
+    }
+
     /// Prints above the progress bar. If printing fails, the batch continues, and the command fails at the end.
     pub fn print(&self, print: impl FnOnce() -> Result<(), CommandError>) {
         if let Err(error) = self.bar.suspend(print) {

@@ -7,8 +7,8 @@ use image_cloud_base::units::format::{list_names, pluralize};
 use image_cloud_client::Cluster;
 use image_cloud_client::sharing::output_file::OutputDestination;
 use image_cloud_client::sharing::{
-    AlbumRemoval, LinkChange, SentOffer, ShareEvent, ShareFailure, ShareOutcome, ShareWarning, SharedImage, SharedLink,
-    UserSession,
+    AlbumRemoval, LinkChange, SentOffer, ShareError, ShareEvent, ShareFailure, ShareOutcome, ShareWarning, SharedImage,
+    SharedLink, UserSession,
 };
 use serde_json::{Value, json};
 
@@ -98,6 +98,10 @@ impl<'a> SharePrinter<'a> {
     pub fn finish(self, outcome: ShareOutcome, input_count: usize) -> Result<(), CommandError> {
         if !self.reporter.is_json {
             self.runner.bar.suspend(|| describe_locations(&outcome));
+        }
+        // An album encrypts its images even if nobody gets them.
+        if outcome.failures.iter().any(|failure| matches!(failure.error, ShareError::AllWithheld)) {
+            self.runner.clear_success_count();
         }
         let mut image_errors = Vec::new();
         let mut general_errors = Vec::new();
