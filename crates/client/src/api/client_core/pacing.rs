@@ -35,6 +35,10 @@ impl ClientCore {
     pub(super) fn take_turn(&mut self, now: MonotonicTime, call: &Call, node: NodeIndex) -> MonotonicTime {
         let is_hedge = !call.open.is_empty();
         let Some((_, size)) = call.balanced_job().filter(|_| !is_hedge) else { return now };
+        // After its wait, a job leaves a silent node. If that node is its last resort, it would wait again and again.
+        if self.nodes[node].contact.is_silent() {
+            return now;
+        }
         let link = &self.nodes[node].link;
         let estimate = link.measured(now);
         let length = seconds(estimate.transfer_time(size.bytes));
