@@ -31,15 +31,16 @@ cargo bench --bench balancing [-- OPTIONS]
   --rounds N     number of rounds, each with a new cluster (default: 3)
   --seconds S    measurement time per balancer, after a warm-up (default: 10)
   --rows LIST    any of workers, slow-50, mild-1, one-each, separate, hung, images,
-                 slow-link-1, slow-link-8, moving-link, far-node, lan, separate-lan,
-                 failover, hotspot-2, hotspot-10, hotspot-50 (default: all)
+                 slow-link-1, slow-link-8, unequal-4, unequal-10, moving-link,
+                 far-node, lan, separate-lan, failover, hotspot-2, hotspot-10,
+                 hotspot-50 (default: all)
 
 Options of the hotspot rows:
   --tcp NAME      congestion control (default: cubic, or reno if that is missing)
   --clients LIST  numbers of our clients (default: 6,20,50,200)
   --loops LIST    numbers of curl's loops (default: 4,8,16,24)
 
-A round of all rows takes about 13 minutes. The hotspot rows run once, for 17
+A round of all rows takes about 15 minutes. The hotspot rows run once, for 17
 minutes each, and need curl, tc and either root or user namespaces.
 Requires haproxy (Debian) and traefik 3.6 or later (conda-forge) in PATH.";
 
