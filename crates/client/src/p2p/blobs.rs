@@ -59,7 +59,6 @@ pub async fn fetch_from_cluster(
         limit.record_attempt(now(), content.len() as u64, timed_out);
 
         if (content.len() as u64) < blob.file.bytes {
-            partial.catch_up(&content)?;
             let is_empty = content.is_empty();
             if is_empty {
                 partial.delete();
@@ -181,6 +180,7 @@ async fn download_remaining(
     if response.content_length() != Some(partial.remaining()) {
         return Ok(DownloadEnd::NotServed("its size does not match the offer".to_owned()));
     }
+    let download = SaveUnlessComplete { partial, content };
     let mut saved_at = now();
     loop {
         let chunk = match session.cluster.read_blob_chunk(&mut response).await {
@@ -188,21 +188,49 @@ async fn download_remaining(
             Ok(None) => return Ok(DownloadEnd::Finished),
             Err(cause) => return Ok(DownloadEnd::Interrupted(cause)),
         };
-        content.extend_from_slice(&chunk);
-        let is_stopped = progress(content.len() as u64).is_break();
+        download.content.extend_from_slice(&chunk);
+        let is_stopped = progress(download.content.len() as u64).is_break();
         if is_stopped || now().since(saved_at) >= SAVE_INTERVAL {
-            partial.catch_up(content)?;
+            download.partial.catch_up(download.content)?;
             saved_at = now();
         }
         if is_stopped {
-            return Err(P2pTransferError::Stopped { have: partial.received() });
+            return Err(P2pTransferError::Stopped { have: download.partial.received() });
+        }
+    }
+}
+
+/// Keeps what a download has received if its future is dropped, e.g. after Ctrl-C.
+struct SaveUnlessComplete<'a> {
+    partial: &'a mut PartialDownload,
+    content: &'a mut Vec<u8>,
+}
+
+impl Drop for SaveUnlessComplete<'_> {
+    fn drop(&mut self) {
+        let total_bytes = self.partial.received() + self.partial.remaining();
+        if (self.content.len() as u64) < total_bytes {
+            // A failure only makes the next download start earlier.
+            let _ = self.partial.catch_up(self.content);
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use image_cloud_base::protocol::inbox::FileHash;
+
     use super::*;
+
+    #[test]
+    fn only_an_incomplete_blob_is_written() {
+        for (received, saved) in [("ab", "ab"), ("abc", "")] {
+            let directory = tempfile::tempdir().unwrap();
+            let open = || PartialDownload::open(&directory.path().join("a.png"), FileHash([1; 32]), 3).unwrap();
+            drop(SaveUnlessComplete { partial: &mut open(), content: &mut received.into() });
+            assert_eq!(open().read_contents().unwrap(), saved.as_bytes());
+        }
+    }
 
     #[test]
     fn only_failures_without_progress_end_a_download() {
