@@ -14,8 +14,6 @@ use crate::platform::fs::{
 
 /// The canonical paths of directories that are known to be durable, because this process has synced their parents.
 static DURABLE_DIRECTORIES: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
-/// The paths for which [`create_directory`] has succeeded. Listing a large directory costs more than writing a file.
-static CREATED_DIRECTORIES: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 /// The directories passed to [`mark_temporary`].
 static TEMPORARY_DIRECTORIES: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
@@ -38,21 +36,19 @@ fn create_directory_with(path: &Path, sync: &mut dyn FnMut(&Path) -> io::Result<
     if !path.exists() {
         // Forget directories that were removed, so that their parents are synced again when they are recreated.
         DURABLE_DIRECTORIES.lock().retain(|directory| directory.exists());
-        CREATED_DIRECTORIES.lock().retain(|directory| directory.exists());
     }
     create_private_directories(path)?;
-    if is_temporary(path) || CREATED_DIRECTORIES.lock().contains(path) {
+    if is_temporary(path) {
         return Ok(());
     }
     // Callers only write to the directory after this function returns, so a directory with entries was synced before.
     let has_entries = fs::read_dir(path)?.next().is_some();
-    if !has_entries {
-        // Sync the ancestors even if this call created none, since the process that created them may have been killed
-        // before syncing.
-        sync_ancestors(path, sync)?;
+    if has_entries {
+        return Ok(());
     }
-    CREATED_DIRECTORIES.lock().insert(path.to_owned());
-    Ok(())
+    // Sync the ancestors even if this call created none, since the process that created them may have been killed
+    // before syncing.
+    sync_ancestors(path, sync)
 }
 
 /// Syncs the ancestors of `path`, from its parent upward.
