@@ -78,6 +78,7 @@ pub mod file_name;
 mod heif;
 mod job_kind;
 mod jpeg;
+mod jpeg_rows;
 mod label_layout;
 mod label_reader;
 mod limits;

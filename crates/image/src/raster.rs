@@ -4,6 +4,7 @@
 use std::ops::Range;
 
 use image::metadata::Orientation;
+use multiversion::multiversion;
 
 /// A gray or RGB image.
 #[derive(Clone, Debug)]
@@ -49,6 +50,9 @@ impl Raster {
 
     /// Scales the centered region of `crop_size` down to `target_size` by area averaging. Buffers only one row.
     pub fn crop_and_shrink(&self, crop_size: (usize, usize), target_size: (usize, usize)) -> Raster {
+        if target_size == self.size() {
+            return self.clone();
+        }
         let channels = self.channels;
         let (crop_width, crop_height) = crop_size;
         let (width, height) = target_size;
@@ -64,21 +68,13 @@ impl Raster {
             let source_rows = coverage(y, crop_height, height);
             for (source_y, weight) in source_rows.pixels.zip(source_rows.weights) {
                 let first_pixel = (top + source_y) * self.width + left;
-                let source = &self.samples[first_pixel * channels..];
-                for (sum, &sample) in merged_row.iter_mut().zip(source) {
-                    *sum += f32::from(sample) * weight;
-                }
+                add_weighted(&mut merged_row, &self.samples[first_pixel * channels..], weight);
             }
 
-            // Average horizontally within the merged row.
-            for source_columns in &column_coverages {
-                for channel in 0..channels {
-                    let weighted_pixels = source_columns.pixels.clone().zip(&source_columns.weights);
-                    let average: f32 =
-                        weighted_pixels.map(|(x, weight)| merged_row[x * channels + channel] * weight).sum();
-                    let rounded = (average + 0.5) as u8;
-                    samples.push(rounded);
-                }
+            if channels == 1 {
+                average_columns::<1>(&merged_row, &column_coverages, &mut samples);
+            } else {
+                average_columns::<3>(&merged_row, &column_coverages, &mut samples);
             }
         }
         Raster { width, height, channels, samples }
@@ -110,6 +106,28 @@ impl Raster {
             }
         }
         Raster { width, height, channels: self.channels, samples }
+    }
+}
+
+#[multiversion(targets("x86_64+avx2"))]
+fn add_weighted(sums: &mut [f32], samples: &[u8], weight: f32) {
+    for (sum, &sample) in sums.iter_mut().zip(samples) {
+        *sum += f32::from(sample) * weight;
+    }
+}
+
+/// Shrinks a row horizontally, and appends it to `output`.
+fn average_columns<const CHANNELS: usize>(row: &[f32], coverages: &[Coverage], output: &mut Vec<u8>) {
+    let (pixels, _) = row.as_chunks::<CHANNELS>();
+    for coverage in coverages {
+        let mut averages = [0.0; CHANNELS];
+        for (pixel, weight) in pixels[coverage.pixels.clone()].iter().zip(&coverage.weights) {
+            for (average, sample) in averages.iter_mut().zip(pixel) {
+                *average += sample * weight;
+            }
+        }
+        let rounded = averages.map(|average| (average + 0.5) as u8);
+        output.extend_from_slice(&rounded);
     }
 }
 
@@ -150,6 +168,21 @@ mod tests {
         assert_eq!(row.crop_and_shrink((3, 1), (2, 1)).samples, [40, 100]);
         let column = Raster { width: 1, height: 5, channels: 1, samples };
         assert_eq!(column.crop_and_shrink((1, 3), (1, 2)).samples, [40, 100]);
+    }
+
+    #[test]
+    fn every_size_shrinks_each_channel_like_a_gray_image() {
+        let channel =
+            |raster: &Raster, index: usize| Vec::from_iter(raster.samples.iter().copied().skip(index).step_by(3));
+        let samples = (0..9 * 7 * 3_usize).map(|index| (index * index % 251) as u8).collect();
+        let color = Raster { width: 9, height: 7, channels: 3, samples };
+        for size in (1..=9).flat_map(|width| (1..=7).map(move |height| (width, height))) {
+            let shrunk = color.crop_and_shrink((9, 7), size);
+            for index in 0..3 {
+                let gray = Raster { width: 9, height: 7, channels: 1, samples: channel(&color, index) };
+                assert_eq!(channel(&shrunk, index), gray.crop_and_shrink((9, 7), size).samples, "{size:?}");
+            }
+        }
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Downscaled copies and previews of photos, for viewing only. All metadata except the color profile is stripped,
 //! including the GPS location.
 
-use jpeg_encoder::{ColorType, Encoder, SamplingFactor};
+use jpeg_encoder::{Encoder, SamplingFactor};
 use serde::{Deserialize, Serialize};
 
 use crate::ImageFileFormat;
@@ -202,10 +202,7 @@ impl DownscaledImage {
             // A failure is ignored, because omitting the profile only reduces color accuracy.
             let _ = encoder.add_icc_profile(profile);
         }
-        let color_type = if raster.channels == 1 { ColorType::Luma } else { ColorType::Rgb };
-        encoder
-            .encode(&raster.samples, raster.width as u16, raster.height as u16, color_type)
-            .expect("a screen-sized image should fit in a JPEG");
+        encoder.encode_image(raster).expect("a screen-sized image should fit in a JPEG");
         jpeg
     }
 }
