@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use image_cloud_base::time::{MonotonicTime, now};
 
+use super::buffered_download::BufferedDownload;
 use super::error::P2pTransferError;
 use super::offer::{DownloadProgressFn, IncomingOffer};
 use super::partial_download::PartialDownload;
@@ -18,9 +19,6 @@ const MAX_FAILURES: usize = 6;
 
 /// For this long after the last progress, a timeout does not count as a failure.
 const TIMEOUT_GRACE_PERIOD: Duration = Duration::from_secs(90);
-
-/// How often a download saves what it has received, so that it can resume. A faster one writes only the decrypted file.
-const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 const CORRUPT_BLOB_REASON: &str = "it is corrupt";
 
@@ -52,16 +50,18 @@ pub async fn fetch_from_cluster(
     let mut last_error = unavailable("no node can serve it");
     let mut limit = ResumeLimit { last_progress_at: now(), ..ResumeLimit::default() };
     while limit.allows_attempt() {
-        let mut partial = PartialDownload::open(path, blob.file.hash, blob.file.bytes)?;
-        let mut content = partial.read_contents()?;
-        let end = download_remaining(session, offer.number, &mut partial, &mut content, progress).await?;
+        let partial = PartialDownload::open(path, blob.file.hash, blob.file.bytes)?;
+        let mut download = BufferedDownload::resume(now(), partial)?;
+        let end = download_remaining(session, offer.number, &mut download, progress).await?;
         let timed_out = matches!(end, DownloadEnd::Interrupted(NodeRequestError::Timeout(_)));
-        limit.record_attempt(now(), content.len() as u64, timed_out);
+        limit.record_attempt(now(), download.received(), timed_out);
 
-        if (content.len() as u64) < blob.file.bytes {
-            let is_empty = content.is_empty();
+        if download.remaining() > 0 {
+            let is_empty = download.received() == 0;
             if is_empty {
-                partial.delete();
+                download.finish();
+            } else {
+                download.save()?;
             }
             match end {
                 // The request has already tried every node. If none sent a single byte, do not retry.
@@ -75,7 +75,7 @@ pub async fn fetch_from_cluster(
             continue;
         }
 
-        partial.delete();
+        let mut content = download.finish();
         if blake3::hash(&content) != blob.file.hash.0 {
             last_error = unavailable(CORRUPT_BLOB_REASON);
             continue;
@@ -160,77 +160,41 @@ enum DownloadEnd {
     Interrupted(NodeRequestError),
 }
 
-/// Appends the rest of an offer's blob to `content`, which starts out equal to `partial`. Fails only on a disk error or
-/// if the caller cancels.
+/// Receives the rest of an offer's blob. Fails only on a disk error or if the caller cancels.
 async fn download_remaining(
     session: &UserSession,
     offer_number: u64,
-    partial: &mut PartialDownload,
-    content: &mut Vec<u8>,
+    download: &mut BufferedDownload,
     progress: &DownloadProgressFn<'_>,
 ) -> Result<DownloadEnd, P2pTransferError> {
-    if partial.remaining() == 0 {
+    if download.remaining() == 0 {
         return Ok(DownloadEnd::Finished);
     }
-    let response = session.cluster.download_blob(session.signer(), offer_number, partial.received()).await;
+    let response = session.cluster.download_blob(session.signer(), offer_number, download.received()).await;
     let mut response = match response {
         Ok(response) => response,
         Err(error) => return Ok(DownloadEnd::NotServed(error.reason())),
     };
-    if response.content_length() != Some(partial.remaining()) {
+    if response.content_length() != Some(download.remaining()) {
         return Ok(DownloadEnd::NotServed("its size does not match the offer".to_owned()));
     }
-    let download = SaveUnlessComplete { partial, content };
-    let mut saved_at = now();
     loop {
         let chunk = match session.cluster.read_blob_chunk(&mut response).await {
             Ok(Some(chunk)) => chunk,
             Ok(None) => return Ok(DownloadEnd::Finished),
             Err(cause) => return Ok(DownloadEnd::Interrupted(cause)),
         };
-        download.content.extend_from_slice(&chunk);
-        let is_stopped = progress(download.content.len() as u64).is_break();
-        if is_stopped || now().since(saved_at) >= SAVE_INTERVAL {
-            download.partial.catch_up(download.content)?;
-            saved_at = now();
-        }
-        if is_stopped {
-            return Err(P2pTransferError::Stopped { have: download.partial.received() });
-        }
-    }
-}
-
-/// Keeps what a download has received if its future is dropped, e.g. after Ctrl-C.
-struct SaveUnlessComplete<'a> {
-    partial: &'a mut PartialDownload,
-    content: &'a mut Vec<u8>,
-}
-
-impl Drop for SaveUnlessComplete<'_> {
-    fn drop(&mut self) {
-        let total_bytes = self.partial.received() + self.partial.remaining();
-        if (self.content.len() as u64) < total_bytes {
-            // A failure only makes the next download start earlier.
-            let _ = self.partial.catch_up(self.content);
+        download.append(now(), &chunk)?;
+        if progress(download.received()).is_break() {
+            download.save()?;
+            return Err(P2pTransferError::Stopped { have: download.received() });
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::protocol::inbox::FileHash;
-
     use super::*;
-
-    #[test]
-    fn only_an_incomplete_blob_is_written() {
-        for (received, saved) in [("ab", "ab"), ("abc", "")] {
-            let directory = tempfile::tempdir().unwrap();
-            let open = || PartialDownload::open(&directory.path().join("a.png"), FileHash([1; 32]), 3).unwrap();
-            drop(SaveUnlessComplete { partial: &mut open(), content: &mut received.into() });
-            assert_eq!(open().read_contents().unwrap(), saved.as_bytes());
-        }
-    }
 
     #[test]
     fn only_failures_without_progress_end_a_download() {

@@ -24,6 +24,7 @@
 //! expulsions take effect immediately.
 
 mod blobs;
+mod buffered_download;
 mod error;
 mod fetch;
 mod offer;

@@ -81,12 +81,6 @@ impl PartialDownload {
         self.file.write_all(chunk).map_err(|source| disk_error(&self.path, self.total_bytes, source))
     }
 
-    /// Appends the part of `contents` that the file does not have yet.
-    pub fn catch_up(&mut self, contents: &[u8]) -> Result<(), P2pTransferError> {
-        let unsaved = contents.get(self.received as usize..).unwrap_or_default();
-        self.append(unsaved)
-    }
-
     /// Discards the received data.
     pub fn reset(&mut self) -> Result<(), P2pTransferError> {
         self.hasher = blake3::Hasher::new();
@@ -149,7 +143,7 @@ mod tests {
         let open = |total_bytes| PartialDownload::open(&destination, FileHash([1; 32]), total_bytes).unwrap();
         open(6).append(b"abc").unwrap();
         let mut resumed = open(6);
-        resumed.catch_up(b"abcdef").unwrap();
+        resumed.append(b"def").unwrap();
         assert_eq!(resumed.read_contents().unwrap(), b"abcdef");
         let _inherited = resumed.file.get_ref().try_clone().unwrap();
         drop(resumed);
