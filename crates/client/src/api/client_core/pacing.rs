@@ -52,3 +52,49 @@ impl ClientCore {
         self.nodes[node].link.turns.reserve(now, length, size.work, is_idle)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use image_cloud_base::id::RequestId;
+    use image_cloud_base::protocol::job::{EncryptionRequest, ImageJobKind};
+
+    use super::*;
+    use crate::api::client_core::{AnnouncedJob, CallKind, CallSpec, Health, RetryRules};
+    use crate::api::placement_policy::PlacementPolicy;
+    use crate::api::settings::{ClientSettings, NodeAddress};
+
+    const NOW: MonotonicTime = MonotonicTime::from_millis(10_000);
+    const BYTES: u64 = 1_000_000;
+
+    /// Returns the milliseconds that a second job waits for an upload of `upload_ms`.
+    fn wait_of_second_job(upload_ms: u64, health: Health) -> u128 {
+        let address = NodeAddress { node: None, url: "a".into() };
+        let mut core = ClientCore::new(ClientSettings::new(vec![address], 0).into(), 0);
+        core.nodes[0].link.record_progress(NOW, BYTES, Duration::from_millis(upload_ms));
+        core.nodes[0].contact.verdict = health;
+        core.transfers.window.record_job(BYTES, BYTES, Duration::ZERO, Duration::ZERO);
+
+        let request =
+            EncryptionRequest { request_id: RequestId([0; 16]), operation: ImageJobKind::Seal, size_bytes: BYTES };
+        let kind = CallKind::Job(AnnouncedJob { request, signer: None }, PlacementPolicy::Load);
+        let spec = CallSpec { kind, rules: RetryRules::for_job(&core.settings), started_at: NOW, preferred: None };
+        let call = Call::new(0, spec, None);
+        assert_eq!(core.take_turn(NOW, &call, 0), NOW);
+        let size = call.job_size().unwrap();
+        core.nodes.open_job(NOW, 0, 1, size.work);
+        let wait = core.take_turn(NOW, &call, 0).since(NOW);
+        (wait.as_micros() + 500) / 1000
+    }
+
+    #[test]
+    fn job_waits_for_a_medium_upload_unless_the_node_is_silent() {
+        for (upload_ms, wait_ms) in [(1, 0), (4, 0), (6, 6), (40, 40), (249, 249), (251, 0), (5000, 0)] {
+            for health in [Health::Live, Health::Late, Health::Failing] {
+                assert_eq!(wait_of_second_job(upload_ms, health), wait_ms, "{upload_ms} ms, {health:?}");
+            }
+            for health in [Health::Silent, Health::Lost] {
+                assert_eq!(wait_of_second_job(upload_ms, health), 0, "{upload_ms} ms, {health:?}");
+            }
+        }
+    }
+}
