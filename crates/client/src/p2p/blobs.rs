@@ -59,7 +59,7 @@ pub async fn fetch_from_cluster(
         if download.remaining() > 0 {
             let is_empty = download.received() == 0;
             if is_empty {
-                download.finish();
+                download.discard();
             } else {
                 download.save()?;
             }
@@ -75,7 +75,7 @@ pub async fn fetch_from_cluster(
             continue;
         }
 
-        let mut content = download.finish();
+        let mut content = download.into_content();
         if blake3::hash(&content) != blob.file.hash.0 {
             last_error = unavailable(CORRUPT_BLOB_REASON);
             continue;

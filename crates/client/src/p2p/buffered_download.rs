@@ -1,5 +1,5 @@
 //! A resumable download whose result is needed in memory. Its partial file is written only if the download is slow or
-//! interrupted, so a quick one writes nothing.
+//! interrupted. A quick one leaves the file empty, and uses it only as a lock.
 
 use std::time::Duration;
 
@@ -46,16 +46,23 @@ impl BufferedDownload {
     /// Writes what the partial file does not have yet.
     pub fn save(&mut self) -> Result<(), P2pTransferError> {
         let Some(partial) = &mut self.partial else { return Ok(()) };
-        let unsaved = &self.content[partial.received() as usize..];
-        partial.append(unsaved)
+        let unsaved = self.content.get(partial.received() as usize..).unwrap_or_default();
+        partial.append(unsaved)?;
+        partial.flush()
     }
 
     /// Deletes the partial file, and returns what was received.
-    pub fn finish(mut self) -> Vec<u8> {
+    pub fn into_content(mut self) -> Vec<u8> {
+        let content = std::mem::take(&mut self.content);
+        self.discard();
+        content
+    }
+
+    /// Deletes the partial file.
+    pub fn discard(mut self) {
         if let Some(partial) = self.partial.take() {
             partial.delete();
         }
-        std::mem::take(&mut self.content)
     }
 }
 
@@ -87,7 +94,8 @@ mod tests {
                 let mut download = resume();
                 for (index, byte) in (1..).zip(&b"abcdef"[..stop]) {
                     download.append(MonotonicTime::from_millis(index * chunk_ms), &[*byte]).unwrap();
-                    let unsaved = download.received() - download.partial.as_ref().unwrap().received();
+                    let file = fs::read_dir(directory.path()).unwrap().next().unwrap().unwrap();
+                    let unsaved = download.received() - fs::metadata(file.path()).unwrap().len();
                     assert!(unsaved * chunk_ms < 1000, "{stop}, {chunk_ms}");
                     assert!(chunk_ms > 0 || unsaved == index, "a quick download should write nothing");
                 }
@@ -96,7 +104,7 @@ mod tests {
                 let mut download = resume();
                 assert_eq!(download.remaining(), 6 - stop as u64);
                 download.append(MonotonicTime::default(), &b"abcdef"[stop..]).unwrap();
-                assert_eq!(download.finish(), b"abcdef");
+                assert_eq!(download.into_content(), b"abcdef");
                 assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
             }
         }

@@ -81,6 +81,11 @@ impl PartialDownload {
         self.file.write_all(chunk).map_err(|source| disk_error(&self.path, self.total_bytes, source))
     }
 
+    /// Writes the appended data to the file.
+    pub fn flush(&mut self) -> Result<(), P2pTransferError> {
+        self.file.flush().map_err(|source| disk_error(&self.path, self.total_bytes, source))
+    }
+
     /// Discards the received data.
     pub fn reset(&mut self) -> Result<(), P2pTransferError> {
         self.hasher = blake3::Hasher::new();
@@ -107,7 +112,7 @@ impl PartialDownload {
 
     /// Moves the completed file to `destination`, adding a numeric suffix if that name is taken.
     pub fn finish(mut self, destination: &Path) -> Result<PathBuf, P2pTransferError> {
-        self.file.flush().map_err(|source| disk_error(&self.path, self.total_bytes, source))?;
+        self.flush()?;
         Ok(persist_numbered(&self.path, destination)?)
     }
 
