@@ -23,8 +23,6 @@ fn checklist_names_every_declared_input() {
             "on_raft_state",
             // causes::stopped_coordinator
             "on_stop",
-            // load::added_load_diverts_jobs_and_is_explained
-            "place_jobs",
         ],
     );
     assert_listed(
@@ -92,7 +90,7 @@ fn checklist_names_every_declared_input() {
 
     // Each of these variants holds one of the enums below.
     assert_listed(
-        &members(NODE_CORE, "enum NodeCoreInput"),
+        &members("node/src/actor/node_core/routing.rs", "enum NodeCoreInput"),
         &[
             // Simulator
             "Election Liveness Recovery Failure",

@@ -1,5 +1,7 @@
 //! Tests what the core passes from one state machine to another, where a whole cluster would soon make up for a loss.
 
+use std::collections::VecDeque;
+
 use image_cloud_base::completion_time::JobSize;
 use image_cloud_base::id::{Incarnation, LogPosition};
 use image_cloud_base::protocol::election::{ElectionCause, ElectionRoundId};
