@@ -74,26 +74,28 @@ impl Default for JobPlacementSettings {
 /// An input to the placement table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JobPlacementInput {
-    /// A load report from a node.
-    Report {
-        node: NodeId,
-        /// Only Active nodes receive jobs.
-        state: NodeState,
-        /// The instantaneous (unsmoothed) load.
-        load: NodeLoad,
-        /// Number of image workers.
-        workers: u32,
-        /// Jobs accepted since the node started.
-        jobs_accepted: u64,
-    },
+    Report(NodeId, NodeLoadReport),
     /// The membership changed. Holds all nodes, including this one.
     Nodes(BTreeSet<NodeId>),
     /// A node is suspected of having failed.
     Lost(NodeId),
     /// Imports another coordinator's table, including its pending placements, from a `StateSync`.
     Adopt(Vec<PlacementLoadEntry>),
-    /// A node's backlog and speed. Supplements the node's latest `Report`, and is valid until the next one.
-    Work(NodeId, WorkReport),
+}
+
+/// What a node's heartbeat says about its load. It replaces the node's previous report.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NodeLoadReport {
+    /// Only Active nodes receive jobs.
+    pub state: NodeState,
+    /// The instantaneous (unsmoothed) load.
+    pub load: NodeLoad,
+    /// Number of image workers.
+    pub workers: u32,
+    /// Jobs accepted since the node started.
+    pub jobs_accepted: u64,
+    /// The backlog and speed. `None` if the node reports only its load.
+    pub work: Option<WorkReport>,
 }
 
 impl NodeLoadTable {
@@ -105,15 +107,7 @@ impl NodeLoadTable {
     /// Updates the table.
     pub fn step(&mut self, now: MonotonicTime, input: JobPlacementInput) {
         match input {
-            JobPlacementInput::Report { node, state, load, workers, jobs_accepted } => {
-                let entry = self.nodes.entry(node).or_default();
-                entry.record_report(state, load, workers, jobs_accepted);
-            }
-            JobPlacementInput::Work(node, report) => {
-                if let Some(entry) = self.nodes.get_mut(&node) {
-                    entry.record_work_report(now, report);
-                }
-            }
+            JobPlacementInput::Report(node, report) => self.nodes.entry(node).or_default().record_report(now, report),
             JobPlacementInput::Nodes(nodes) => self.nodes.retain(|node, _| nodes.contains(node)),
             JobPlacementInput::Lost(node) => {
                 if let Some(entry) = self.nodes.get_mut(&node) {
@@ -242,7 +236,8 @@ struct NodeLoadEntry {
 }
 
 impl NodeLoadEntry {
-    fn record_report(&mut self, state: NodeState, load: NodeLoad, workers: u32, jobs_accepted: u64) {
+    fn record_report(&mut self, now: MonotonicTime, report: NodeLoadReport) {
+        let NodeLoadReport { state, load, workers, jobs_accepted, work } = report;
         let has_restarted = jobs_accepted < self.jobs_accepted;
         if has_restarted {
             // The pending jobs will never arrive.
@@ -255,14 +250,9 @@ impl NodeLoadEntry {
         self.load = load;
         self.workers = workers;
         self.jobs_accepted = jobs_accepted;
-        // The old backlog is outdated now. If the node reports backlogs, a `Work` input with the new one follows.
-        self.work_report = None;
+        self.work_report = work;
         self.ended_since_report = 0;
-    }
-
-    fn record_work_report(&mut self, now: MonotonicTime, report: WorkReport) {
-        self.work_report = Some(report);
-        if report.jobs > 0 {
+        if self.reported_jobs() > 0 {
             self.last_busy_at = now;
         }
     }
@@ -377,8 +367,11 @@ mod tests {
     use super::*;
 
     fn report(node: u16, load: f64, jobs_accepted: u64) -> JobPlacementInput {
-        let (state, workers) = (NodeState::Active, 2);
-        JobPlacementInput::Report { node: NodeId(node), state, load: NodeLoad::from(load), workers, jobs_accepted }
+        JobPlacementInput::Report(NodeId(node), active(load, jobs_accepted))
+    }
+
+    fn active(load: f64, jobs_accepted: u64) -> NodeLoadReport {
+        NodeLoadReport { state: NodeState::Active, load: NodeLoad::from(load), workers: 2, jobs_accepted, work: None }
     }
 
     fn table(reports: impl IntoIterator<Item = JobPlacementInput>) -> NodeLoadTable {
@@ -454,21 +447,18 @@ mod tests {
         let mut placement = table([report(1, 0.0, 0), report(2, 9.0, 0)]);
         placement.step(MonotonicTime(1), JobPlacementInput::Lost(NodeId(1)));
         assert_eq!(place_one(&mut placement, MonotonicTime(1)), Some(NodeId(2)));
-        let recovering = JobPlacementInput::Report {
-            node: NodeId(2),
-            state: NodeState::Recovering,
-            load: NodeLoad::default(),
-            workers: 1,
-            jobs_accepted: 0,
-        };
-        placement.step(MonotonicTime(2), recovering);
+        let recovering = NodeLoadReport { state: NodeState::Recovering, ..active(0.0, 0) };
+        placement.step(MonotonicTime(2), JobPlacementInput::Report(NodeId(2), recovering));
         assert_eq!(place_one(&mut placement, MonotonicTime(2)), None);
     }
 
     /// Node 1 reports that it has accepted ten jobs, of which four are open. Node 2 has two.
     fn place_with_hint(hint: NodeHint) -> [u16; 2] {
-        let work = |node, jobs| JobPlacementInput::Work(NodeId(node), WorkReport { jobs, ..WorkReport::default() });
-        let mut placement = table([report(1, 2.0, 10), work(1, 4), report(2, 1.0, 2), work(2, 2)]);
+        let with_jobs = |node, report, jobs| {
+            let work = Some(WorkReport { jobs, ..WorkReport::default() });
+            JobPlacementInput::Report(NodeId(node), NodeLoadReport { work, ..report })
+        };
+        let mut placement = table([with_jobs(1, active(2.0, 10), 4), with_jobs(2, active(1.0, 2), 2)]);
         let job = JobSize { work: JobWork(1000), bytes: 1000 };
         let hints = PlacementHints { nodes: vec![hint], ..PlacementHints::default() };
         [hints, PlacementHints::default()]

@@ -107,6 +107,13 @@ pub enum NodeRecoveryInput {
     ActivePeers(BTreeSet<NodeId>),
     /// A response to [`NodeRecoveryEffect::AskStateSync`].
     Synced(StateSyncResponse),
+    /// The size of the local log. The first one describes the log that the node started with. It has no effects: the
+    /// `Applied` or `Tick` that follows acts on it.
+    Log {
+        length: u64,
+        /// Number of entries that leaders have overwritten since this process started.
+        overwritten: u64,
+    },
     /// Raft's apply progress.
     Applied {
         /// Number of applied entries.
@@ -221,9 +228,7 @@ impl NodeRecovery {
         }
     }
 
-    /// Records the length of the local log, and how many of its entries leaders have overwritten since startup. The
-    /// first call must describe the log that the node started with.
-    pub fn record_log(&mut self, length: u64, overwritten: u64) {
+    fn record_log(&mut self, length: u64, overwritten: u64) {
         self.log = Some(LogCounts { length, overwritten });
         if self.log_at_start.is_none() {
             self.log_at_start = self.log;
@@ -246,6 +251,10 @@ impl NodeRecovery {
     /// Processes one input and returns the resulting effects.
     pub fn step(&mut self, now: MonotonicTime, input: NodeRecoveryInput) -> Vec<NodeRecoveryEffect> {
         let mut effects = Vec::new();
+        if let NodeRecoveryInput::Log { length, overwritten } = input {
+            self.record_log(length, overwritten);
+            return effects;
+        }
         self.postpone_timers_without_cluster(now);
         self.handle(now, input, &mut effects);
         if self.state != NodeState::Failed && !self.is_excluded {
@@ -275,7 +284,7 @@ impl NodeRecovery {
     fn handle(&mut self, now: MonotonicTime, input: NodeRecoveryInput, effects: &mut Vec<NodeRecoveryEffect>) {
         let is_running = matches!(self.state, NodeState::Active | NodeState::Recovering);
         match input {
-            NodeRecoveryInput::Tick => {}
+            NodeRecoveryInput::Tick | NodeRecoveryInput::Log { .. } => {}
             NodeRecoveryInput::Failed { why } => {
                 if is_running {
                     self.transition_to(NodeState::Failed, why, effects);

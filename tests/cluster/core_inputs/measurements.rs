@@ -1,5 +1,5 @@
 //! The values in ticks and heartbeats. Most only tune a timeout or an estimate, so the checks match their `Debug` text
-//! in the trace log. That shows what reaches `actor/traced.rs`, which calls the core, but not how the core uses it.
+//! in the trace log. That shows what reaches the core, but not how the core uses it.
 
 use image_cloud_base::id::NodeLoad;
 use image_cloud_base::protocol::job::{EncryptionResponse, route};

@@ -1,10 +1,9 @@
 //! Follows inputs to the `NodeCore` of a real node. The simulator cannot do that, because it replaces the daemon.
 //!
-//! `coverage.rs` is a checklist of the inputs. `causes.rs` injects faults and asserts the cause that the nodes record.
+//! `causes.rs` injects faults and asserts the cause that the nodes record.
 //! `measurements.rs` looks for values, such as the fields of a heartbeat, in the actor's trace log.
 
 mod causes;
-mod coverage;
 mod measurements;
 
 use std::time::Duration;

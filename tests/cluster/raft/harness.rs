@@ -17,7 +17,7 @@ use image_cloud_base::protocol::election::{CampaignKind, ElectionMessage, Heartb
 use image_cloud_base::protocol::heartbeat_acks::HeartbeatAcks;
 use image_cloud_base::protocol::load::LoadReport;
 use image_cloud_base::protocol::membership::MemberAddresses;
-use image_cloud_base::protocol::peer_frame::HeartbeatDetails;
+use image_cloud_base::protocol::peer_frame::PeerHeartbeat;
 use image_cloud_base::protocol::peer_frame::RaftConnectionKind;
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
@@ -101,7 +101,7 @@ struct TestPeerMessageHandler {
 }
 
 impl PeerMessageHandler for TestPeerMessageHandler {
-    fn heartbeat(&self, heartbeat: Heartbeat, _: HeartbeatDetails) {
+    fn heartbeat(&self, PeerHeartbeat { heartbeat, .. }: PeerHeartbeat) {
         self.received.lock().unwrap().heartbeats.push(heartbeat);
     }
 

@@ -362,23 +362,15 @@ impl ElectionModelState {
         acks.peers.retain(|ack| !self.cut_links.contains(&(from, index_of(ack.member.node))));
         let is_acknowledged = acks.peers.iter().any(|ack| ack.member == member(FIRST_COORDINATOR));
         self.missing_acks[FIRST_COORDINATOR].heartbeat[from] = !is_acknowledged;
-        let now = self.now(FIRST_COORDINATOR);
-        self.update_and_tick(FIRST_COORDINATOR, |core| core.record_acks(now, member(from), Some(&acks)));
+        self.feed(FIRST_COORDINATOR, ElectionInput::Acks { from: member(from), acks: Some(acks) });
+        self.feed(FIRST_COORDINATOR, ElectionInput::Tick);
     }
 
     /// Reports to the first coordinator the age of the latest Raft message that a quorum has acknowledged.
     fn report_raft_ack_age(&mut self, age: Duration) {
         self.missing_acks[FIRST_COORDINATOR].raft = age > LEASE;
-        self.update_and_tick(FIRST_COORDINATOR, |core| core.record_quorum_ack_age(Some(age)));
-    }
-
-    /// Applies an input that is a method instead of an [`ElectionInput`]. The core acts on it at the following tick.
-    fn update_and_tick(&mut self, node_index: usize, update: impl FnOnce(&mut Election)) {
-        let Some(before) = &self.cores[node_index] else { return };
-        let mut core = before.get().clone();
-        update(&mut core);
-        self.cores[node_index] = Some(PrehashedArc::new(core));
-        self.feed(node_index, ElectionInput::Tick);
+        self.feed(FIRST_COORDINATOR, ElectionInput::QuorumAckAge(Some(age)));
+        self.feed(FIRST_COORDINATOR, ElectionInput::Tick);
     }
 
     /// Notifies a core that its Raft state has changed.

@@ -12,7 +12,7 @@ use crate::id::MemberId;
 use crate::time::MonotonicTime;
 
 /// The acknowledgments that accompany each heartbeat.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct HeartbeatAcks {
     /// The time of sending, on the sender's clock. Peers echo it without comparing it with their own clocks.
@@ -22,7 +22,7 @@ pub struct HeartbeatAcks {
 }
 
 /// The acknowledgment of one peer's heartbeats.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct PeerAck {
     pub member: MemberId,

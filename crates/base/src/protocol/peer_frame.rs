@@ -364,26 +364,34 @@ pub enum HeartbeatFrame {
     SparseHeartbeat(Heartbeat, LoadReport, HeartbeatAcks, Duration),
 }
 
-impl HeartbeatFrame {
-    pub fn into_parts(self) -> (Heartbeat, HeartbeatDetails) {
-        let (heartbeat, report, acks, sparse_interval) = match self {
-            HeartbeatFrame::Heartbeat(heartbeat, report, acks) => (heartbeat, report, acks, None),
-            HeartbeatFrame::SparseHeartbeat(heartbeat, report, acks, interval) => {
-                (heartbeat, report, acks, Some(interval))
-            }
-        };
-        (heartbeat, HeartbeatDetails { report: Some(report), acks: Some(acks), sparse_interval })
-    }
-}
-
-/// What a heartbeat frame holds besides the heartbeat. A node of release 0.7 or 0.8 omits `report` or `acks` until it
-/// has applied its cluster's version entry.
-#[derive(Clone, Debug, Default)]
-pub struct HeartbeatDetails {
+/// A received heartbeat, whichever frame carried it. A node of release 0.7 or 0.8 omits `report` or `acks` until it has
+/// applied its cluster's version entry.
+#[derive(Clone, Debug)]
+pub struct PeerHeartbeat {
+    pub heartbeat: Heartbeat,
     pub report: Option<LoadReport>,
     pub acks: Option<HeartbeatAcks>,
     /// The time until the next heartbeat, if the peer sends them at a reduced rate.
     pub sparse_interval: Option<Duration>,
+}
+
+impl From<Heartbeat> for PeerHeartbeat {
+    fn from(heartbeat: Heartbeat) -> PeerHeartbeat {
+        PeerHeartbeat { heartbeat, report: None, acks: None, sparse_interval: None }
+    }
+}
+
+impl From<HeartbeatFrame> for PeerHeartbeat {
+    fn from(frame: HeartbeatFrame) -> PeerHeartbeat {
+        match frame {
+            HeartbeatFrame::Heartbeat(heartbeat, report, acks) => {
+                PeerHeartbeat { heartbeat, report: Some(report), acks: Some(acks), sparse_interval: None }
+            }
+            HeartbeatFrame::SparseHeartbeat(heartbeat, report, acks, interval) => {
+                PeerHeartbeat { heartbeat, report: Some(report), acks: Some(acks), sparse_interval: Some(interval) }
+            }
+        }
+    }
 }
 
 /// A payload that this module forwards without decoding.

@@ -90,8 +90,7 @@ pub(super) enum LossStage {
 }
 
 impl Election {
-    /// Records how long ago this leader sent the latest Raft message that a quorum has acknowledged, if there is one.
-    pub fn record_quorum_ack_age(&mut self, age: Option<Duration>) {
+    pub(super) fn record_quorum_ack_age(&mut self, age: Option<Duration>) {
         if let Some(leader_state) = &mut self.leader_state {
             let needs_acks = self.raft.voters.len() > 1;
             // A leader without any acknowledgment is treated like one whose acknowledgment is very old.

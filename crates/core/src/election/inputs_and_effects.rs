@@ -13,6 +13,7 @@ use image_cloud_base::id::{LogPosition, MemberId, NodeId, NodeLoad, Term};
 use image_cloud_base::protocol::election::{
     CampaignKind, ElectionCause, ElectionMessage, ElectionResult, ElectionRoundId, Heartbeat, ProbeVerdict,
 };
+use image_cloud_base::protocol::heartbeat_acks::HeartbeatAcks;
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::time::MonotonicTime;
 
@@ -64,6 +65,12 @@ pub enum ElectionInput {
     /// A peer's heartbeat, which carries the peer's coordinator and load. The load is used to find a better coordinator
     /// (E4) and to record the standings of a native Raft election.
     Heartbeat(Heartbeat),
+    /// The acknowledgments in the latest heartbeat of a peer, or that it had none.
+    Acks { from: MemberId, acks: Option<HeartbeatAcks> },
+    /// How long ago this leader sent the latest Raft message that a quorum has acknowledged, if there is one.
+    QuorumAckAge(Option<Duration>),
+    /// A node's incarnation has left the cluster.
+    PeerLeft(NodeId),
     /// A `StateSync` response reported this Raft-confirmed coordinator.
     Learned(ElectedCoordinator),
     /// The probe result for [`ElectionEffect::AskFinding`].
@@ -122,6 +129,14 @@ pub enum ElectionInput {
         /// Human-readable reason.
         why: String,
     },
+}
+
+impl ElectionInput {
+    /// Whether the input only supplements a heartbeat, a tick or a change of the membership. It is recorded without
+    /// any effects, and the election acts on it at the next input.
+    pub(super) fn is_supplement(&self) -> bool {
+        matches!(self, ElectionInput::Acks { .. } | ElectionInput::QuorumAckAge(_) | ElectionInput::PeerLeft(_))
+    }
 }
 
 /// A side effect requested by the election state machine.

@@ -284,9 +284,13 @@ impl Election {
     /// Processes one input at `now` and returns the effects to execute, in order.
     pub fn step(&mut self, now: MonotonicTime, input: ElectionInput) -> Vec<ElectionEffect> {
         let mut effects = Vec::new();
+        let is_supplement = input.is_supplement();
         self.handle(now, input, &mut effects);
+        if is_supplement {
+            return effects;
+        }
 
-        // Any input may have changed the state or the time, so each part of the election checks whether it can advance.
+        // The input may have changed the state or the time, so each part of the election checks whether it can advance.
         self.update_disk_pause(now);
         self.check_quorum(now, &mut effects);
         if self.is_participating() {
@@ -344,6 +348,9 @@ impl Election {
                 self.clear_verdicts(node);
             }
             ElectionInput::Heartbeat(heartbeat) => self.handle_heartbeat(now, heartbeat, effects),
+            ElectionInput::Acks { from, acks } => self.record_acks(now, from, acks.as_ref()),
+            ElectionInput::QuorumAckAge(age) => self.record_quorum_ack_age(age),
+            ElectionInput::PeerLeft(node) => self.forget_peer(node),
             ElectionInput::Learned(leadership) => self.observe_leadership(leadership),
             ElectionInput::Found { round, node, finding: verdict } => {
                 self.handle_probe_verdict(now, round, node, verdict, effects);

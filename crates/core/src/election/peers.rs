@@ -93,16 +93,14 @@ impl Election {
         self.suspected.contains_key(&node)
     }
 
-    /// Discards everything about a node whose incarnation has left the cluster.
-    pub fn forget_peer(&mut self, node: NodeId) {
+    pub(super) fn forget_peer(&mut self, node: NodeId) {
         self.suspected.remove(&node);
         self.peer_reports.remove(&node);
         self.responses.remove(&node);
         self.clear_verdicts(node);
     }
 
-    /// Records the acknowledgments in a heartbeat, or that it had none. Call it after the heartbeat itself.
-    pub fn record_acks(&mut self, now: MonotonicTime, from: MemberId, acks: Option<&HeartbeatAcks>) {
+    pub(super) fn record_acks(&mut self, now: MonotonicTime, from: MemberId, acks: Option<&HeartbeatAcks>) {
         let Some(report) = self.peer_reports.get_mut(&from.node) else { return };
         if report.member != from {
             return;

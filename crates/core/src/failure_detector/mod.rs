@@ -81,11 +81,24 @@ impl FailureDetectorSettings {
 pub enum FailureDetectorInput {
     /// Timer tick.
     Tick,
+    /// The caller sleeps until its next tick, which must not be mistaken for a pause.
+    Sleeping { until: MonotonicTime },
     /// A heartbeat arrived.
     Heard {
         /// The sender.
         node: NodeId,
+        /// By the sender's clock.
+        sent_unix_ms: u64,
     },
+    /// The node sends heartbeats at the reduced, *sparse* rate (`heartbeat_filter.rs`). The next one follows within
+    /// `interval`.
+    SparseRate { node: NodeId, interval: Duration },
+    /// Sparse heartbeats end at `from`, because this node has lost the coordinator. Only followers of the same
+    /// coordinator use that rate.
+    FullRate { from: MonotonicTime },
+    /// This node is the coordinator. Other peers are not suspected before their first heartbeat, but a coordinator that
+    /// is known only from another node's report may already have failed.
+    Coordinator(NodeId),
     /// A peer's heartbeat connection was closed.
     Closed { node: NodeId },
     /// The result of an [`FailureDetectorEffect::Probe`].
@@ -157,7 +170,7 @@ pub struct FailureDetector {
     append_tracker: Option<LeaderAppendTracker>,
     started_at: Option<MonotonicTime>,
     last_tick: Option<MonotonicTime>,
-    /// The end of the sleep that the caller announced with `expect_tick`. No tick is due before then.
+    /// The end of the sleep that the caller announced. No tick is due before then.
     sleeps_until: MonotonicTime,
     /// Whether the process was paused before the last tick.
     last_tick_was_late: bool,
@@ -198,7 +211,14 @@ impl FailureDetector {
         self.started_at.get_or_insert(now);
         match input {
             FailureDetectorInput::Tick => self.tick(now, &mut effects),
-            FailureDetectorInput::Heard { node } => self.handle_heartbeat(now, node, &mut effects),
+            FailureDetectorInput::Sleeping { until } => self.sleeps_until = until,
+            FailureDetectorInput::Heard { node, sent_unix_ms } => {
+                self.measure_link(now, node, sent_unix_ms);
+                self.handle_heartbeat(now, node, &mut effects);
+            }
+            FailureDetectorInput::SparseRate { node, interval } => self.expect_sparse_heartbeat(node, interval),
+            FailureDetectorInput::FullRate { from } => self.expect_full_rate(from),
+            FailureDetectorInput::Coordinator(node) => self.expect_heartbeats(now, node),
             FailureDetectorInput::Closed { node } => self.handle_close(node, &mut effects),
             FailureDetectorInput::Probed { node, outcome } => {
                 self.handle_probe_outcome(now, node, outcome, &mut effects);
@@ -213,7 +233,7 @@ impl FailureDetector {
     }
 
     /// Adapts the node's timeout to a heartbeat that it sent at `sent_unix_ms`, by its own clock.
-    pub fn measure_link(&mut self, now: MonotonicTime, node: NodeId, sent_unix_ms: u64) {
+    fn measure_link(&mut self, now: MonotonicTime, node: NodeId, sent_unix_ms: u64) {
         let is_tick_late = self.is_tick_late(now);
         let Some(peer) = self.peers.get_mut(&node) else { return };
         // If this process was paused, the delay of the heartbeat says nothing about the link.
@@ -223,26 +243,21 @@ impl FailureDetector {
         peer.stalls.record_heartbeat(now, sent_unix_ms, self.settings.heartbeat_timeout());
     }
 
-    /// Records that the node is sending heartbeats at the reduced, *sparse* rate (`heartbeat_filter.rs`), and that the
-    /// next one follows within `interval`.
-    pub fn expect_sparse_heartbeat(&mut self, node: NodeId, interval: Duration) {
+    fn expect_sparse_heartbeat(&mut self, node: NodeId, interval: Duration) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.stalls.expect_sparse(interval);
         }
     }
 
-    /// Stops allowing for sparse heartbeats from `start` on. Call it when this node has lost the coordinator, because
-    /// only followers of the same coordinator use the sparse rate.
-    pub fn expect_full_rate(&mut self, start: MonotonicTime) {
+    fn expect_full_rate(&mut self, start: MonotonicTime) {
         for peer in self.peers.values_mut() {
             let last_heartbeat = peer.last_heartbeat.unwrap_or(start);
             peer.stalls.expect_full_rate(start.since(last_heartbeat));
         }
     }
 
-    /// Starts the timeout for a coordinator's first heartbeat. Other peers are not suspected before their first
-    /// heartbeat, but a coordinator that is known only from another node's report may already have failed.
-    pub fn expect_heartbeats(&mut self, now: MonotonicTime, coordinator: NodeId) {
+    /// Starts the timeout for a coordinator's first heartbeat.
+    fn expect_heartbeats(&mut self, now: MonotonicTime, coordinator: NodeId) {
         if let Some(peer) = self.peers.get_mut(&coordinator) {
             peer.expected_since.get_or_insert(now);
         }
@@ -262,11 +277,6 @@ impl FailureDetector {
             return None;
         }
         Some(append_tracker.last_append + self.settings.lease)
-    }
-
-    /// Announces that the caller sleeps until `due`, which must not be mistaken for a pause.
-    pub fn expect_tick(&mut self, due: MonotonicTime) {
-        self.sleeps_until = due;
     }
 
     /// Returns the currently suspected nodes.

@@ -19,7 +19,7 @@ fn round(number: u64) -> ElectionRoundId {
 /// Returns node 2's failure detector, with a heartbeat from node 1 at 0 ms and none from node 3.
 fn detector_with_live_peer() -> FailureDetector {
     let mut detector = FailureDetector::new(settings(vec![NODE_1, NodeId(3)]));
-    assert_eq!(detector.step(ms(0), FailureDetectorInput::Heard { node: NODE_1 }), []);
+    assert_eq!(detector.step(ms(0), FailureDetectorInput::Heard { node: NODE_1, sent_unix_ms: 0 }), []);
     detector
 }
 
@@ -60,7 +60,7 @@ fn unresponsive_node_is_suspected_on_second_tick() {
     assert_eq!(run_ticks(&mut detector, 0, 155), []);
     assert_eq!(run_ticks(&mut detector, 155, 400), [(160, suspected(ElectionCause::Silence))]);
     assert_eq!(
-        detector.step(ms(401), FailureDetectorInput::Heard { node: NODE_1 }),
+        detector.step(ms(401), FailureDetectorInput::Heard { node: NODE_1, sent_unix_ms: 401 }),
         [FailureDetectorEffect::Trusted { node: NODE_1 }]
     );
     assert_eq!(detector.suspected().count(), 0);
@@ -81,7 +81,7 @@ fn local_pause_raises_no_suspicion() {
         [probe(0)],
         "heartbeats that arrived during the pause may still be unread"
     );
-    detector.step(ms(401), FailureDetectorInput::Heard { node: NODE_1 });
+    detector.step(ms(401), FailureDetectorInput::Heard { node: NODE_1, sent_unix_ms: 401 });
     assert_eq!(
         detector.step(ms(401), probe_result(PortProbeOutcome::Connected)),
         [verdict_effect(1, ProbeVerdict::Alive)]
@@ -96,7 +96,7 @@ fn verdict_after_local_pause_requires_probe() {
     let mut detector = detector_with_live_peer();
     assert_eq!(run_ticks(&mut detector, 0, 100), []);
     assert_eq!(detector.step(ms(400), FailureDetectorInput::Asked { round: round(1), node: NODE_1 }), [probe(0)]);
-    assert_eq!(detector.step(ms(400), FailureDetectorInput::Heard { node: NODE_1 }), []);
+    assert_eq!(detector.step(ms(400), FailureDetectorInput::Heard { node: NODE_1, sent_unix_ms: 400 }), []);
     assert_eq!(
         detector.step(ms(401), probe_result(PortProbeOutcome::Connected)),
         [verdict_effect(1, ProbeVerdict::Alive)]
@@ -114,7 +114,7 @@ fn closed_connection_is_probed_until_refused() {
         [suspected(ElectionCause::ConnectionRefused)]
     );
     assert_eq!(
-        detector.step(ms(13), FailureDetectorInput::Heard { node: NODE_1 }),
+        detector.step(ms(13), FailureDetectorInput::Heard { node: NODE_1, sent_unix_ms: 13 }),
         [FailureDetectorEffect::Trusted { node: NODE_1 }]
     );
 
@@ -136,7 +136,7 @@ fn closed_connection_is_probed_until_refused() {
 fn heartbeat_overrides_earlier_refused_probe() {
     let mut detector = detector_with_live_peer();
     detector.step(ms(10), FailureDetectorInput::Closed { node: NODE_1 });
-    assert_eq!(detector.step(ms(11), FailureDetectorInput::Heard { node: NODE_1 }), []);
+    assert_eq!(detector.step(ms(11), FailureDetectorInput::Heard { node: NODE_1, sent_unix_ms: 11 }), []);
     assert_eq!(detector.step(ms(12), probe_result(PortProbeOutcome::Refused)), [probe(2)]);
     assert_eq!(detector.step(ms(14), probe_result(PortProbeOutcome::Connected)), [probe(2)]);
 }
@@ -168,7 +168,7 @@ fn verdict_reflects_local_observations() {
 
     let mut detector = detector_with_live_peer();
     detector.step(ms(0), FailureDetectorInput::Follows { leader: Some(NODE_1) });
-    assert_eq!(detector.step(ms(301), FailureDetectorInput::Heard { node: NODE_1 }), []);
+    assert_eq!(detector.step(ms(301), FailureDetectorInput::Heard { node: NODE_1, sent_unix_ms: 301 }), []);
     assert_eq!(detector.step(ms(301), request_verdict(1)), [probe(0)]);
     assert_eq!(
         detector.step(ms(302), probe_result(PortProbeOutcome::Connected)),
@@ -197,7 +197,7 @@ fn leader_without_appends_is_suspected() {
     detector.step(ms(0), FailureDetectorInput::Follows { leader: Some(NODE_1) });
     let mut effects = Vec::new();
     for now in (5..=400).step_by(5) {
-        detector.step(ms(now), FailureDetectorInput::Heard { node: NODE_1 });
+        detector.step(ms(now), FailureDetectorInput::Heard { node: NODE_1, sent_unix_ms: now });
         effects.extend(detector.step(ms(now), FailureDetectorInput::Tick).into_iter().map(|effect| (now, effect)));
     }
     assert_eq!(effects, [(310, suspected(ElectionCause::RaftSilence))], "heartbeats do not clear this suspicion");
@@ -225,7 +225,11 @@ fn leader_without_any_heartbeat_is_suspected_as_unresponsive() {
         with_append.step(ms(401), FailureDetectorInput::Appended),
         [FailureDetectorEffect::Trusted { node: NODE_1 }]
     );
-    assert_eq!(detector.step(ms(401), FailureDetectorInput::Heard { node: NODE_1 }), [], "appends are still missing");
+    assert_eq!(
+        detector.step(ms(401), FailureDetectorInput::Heard { node: NODE_1, sent_unix_ms: 401 }),
+        [],
+        "appends are still missing"
+    );
     assert_eq!(
         detector.step(ms(402), FailureDetectorInput::Appended),
         [FailureDetectorEffect::Trusted { node: NODE_1 }]
@@ -238,7 +242,7 @@ fn leader_change_clears_raft_suspicion() {
     let mut detector = detector_with_live_peer();
     detector.step(ms(0), FailureDetectorInput::Follows { leader: Some(NODE_1) });
     for now in (5..=400).step_by(5) {
-        detector.step(ms(now), FailureDetectorInput::Heard { node: NODE_1 });
+        detector.step(ms(now), FailureDetectorInput::Heard { node: NODE_1, sent_unix_ms: now });
         detector.step(ms(now), FailureDetectorInput::Tick);
     }
     assert_eq!(
@@ -270,7 +274,7 @@ fn peer_is_not_suspected_before_first_heartbeat() {
 fn non_peers_are_ignored() {
     let mut detector = detector_with_live_peer();
     for input in [
-        FailureDetectorInput::Heard { node: NodeId(9) },
+        FailureDetectorInput::Heard { node: NodeId(9), sent_unix_ms: 0 },
         FailureDetectorInput::Closed { node: NodeId(9) },
         FailureDetectorInput::Probed { node: NodeId(9), outcome: PortProbeOutcome::Refused },
     ] {
@@ -293,8 +297,7 @@ fn detector_after(heartbeats: &[(u64, u64)], is_paused: bool) -> (FailureDetecto
     detector.step(ms(0), FailureDetectorInput::Tick);
     for &(arrival, sent) in heartbeats {
         run_ticks(&mut detector, if is_paused { arrival.saturating_sub(5) } else { now }, arrival);
-        detector.measure_link(ms(arrival), NODE_1, sent);
-        detector.step(ms(arrival), FailureDetectorInput::Heard { node: NODE_1 });
+        detector.step(ms(arrival), FailureDetectorInput::Heard { node: NODE_1, sent_unix_ms: sent });
         now = arrival;
     }
     (detector, now)
@@ -357,12 +360,12 @@ fn rounds_share_a_probe_until_the_connection_closes() {
 #[test]
 fn deadline_is_the_earliest_timeout_and_allows_for_sparse_heartbeats() {
     let mut detector = detector_with_live_peer();
-    detector.step(ms(30), FailureDetectorInput::Heard { node: NodeId(3) });
+    detector.step(ms(30), FailureDetectorInput::Heard { node: NodeId(3), sent_unix_ms: 30 });
     assert_eq!(detector.deadline(ms(30)), Some(ms(150)));
-    detector.expect_sparse_heartbeat(NODE_1, Duration::from_millis(200));
+    detector.step(ms(30), FailureDetectorInput::SparseRate { node: NODE_1, interval: Duration::from_millis(200) });
     assert_eq!(detector.deadline(ms(30)), Some(ms(180)));
     detector.step(ms(30), FailureDetectorInput::Peers([NODE_1].into()));
     assert_eq!(detector.deadline(ms(30)), Some(ms(550)), "two sparse intervals and the timeout");
-    detector.expect_full_rate(ms(70));
+    detector.step(ms(30), FailureDetectorInput::FullRate { from: ms(70) });
     assert_eq!(detector.deadline(ms(70)), Some(ms(220)));
 }

@@ -116,9 +116,9 @@ fn new_coordinator_is_active_after_first_entry_of_term() {
 #[test]
 fn node_accepts_no_jobs_before_its_cluster_has_formed() {
     let mut recovery = NodeRecovery::new(settings(), at(0));
-    recovery.record_log(0, 0);
+    recovery.step(at(0), NodeRecoveryInput::Log { length: 0, overwritten: 0 });
     assert_eq!(recovery.step(at(60_000), NodeRecoveryInput::Tick), []);
-    recovery.record_log(1, 0);
+    recovery.step(at(60_000), NodeRecoveryInput::Log { length: 1, overwritten: 0 });
     recovery.step(at(62_000), NodeRecoveryInput::Tick);
     assert_eq!(recovery.state(), NodeState::Active);
 }
@@ -233,9 +233,9 @@ fn stopping_state_is_final() {
 #[test]
 fn received_entries_include_overwritten_but_not_retained_ones() {
     let mut recovery = recovering_node();
-    recovery.record_log(10, 2);
+    recovery.step(at(0), NodeRecoveryInput::Log { length: 10, overwritten: 2 });
     recovery.step(at(10), NodeRecoveryInput::Synced(sync_response(LEADER, 15)));
-    recovery.record_log(15, 5);
+    recovery.step(at(70), NodeRecoveryInput::Log { length: 15, overwritten: 5 });
     let effects = recovery.step(at(70), NodeRecoveryInput::Applied { applied: 15, own_term: false });
     let took = Duration::from_millis(70);
     assert_eq!(effects[1], NodeRecoveryEffect::Recovered { from: Some(LEADER), entries: 8, took });

@@ -15,7 +15,7 @@ use image_cloud_core::failure_detector::{FailureDetectorEffect, FailureDetectorI
 use image_cloud_core::failure_injection::FailureInjectorEffect;
 use image_cloud_core::node_lifecycle::{NodeRecoveryEffect, NodeRecoveryInput};
 
-use super::node_core::{NodeCore, NodeCoreEffect, NodeCoreInput, RaftTimings};
+use super::node_core::{NodeCore, NodeCoreEffect, NodeCoreEvent, RaftTimings};
 use crate::raft::RaftCommand;
 use crate::raft::handle::RaftGroup;
 use crate::raft::types::AsyncRuntime;
@@ -28,7 +28,7 @@ pub trait NodeHost {
     fn raft(&self) -> &RaftGroup<Self::Runtime>;
 
     /// Runs `task` in the background, and delivers its result to the node's core.
-    fn spawn(&self, task: BoxFuture<'static, Option<NodeCoreInput>>);
+    fn spawn(&self, task: BoxFuture<'static, Option<NodeCoreEvent>>);
 
     /// Sends a message, which may be lost.
     fn send(&self, to: NodeId, message: ElectionMessage);

@@ -14,7 +14,7 @@ use image_cloud_core::failure_detector::PortProbeOutcome;
 
 use super::NodeActor;
 use super::executor::NodeHost;
-use super::node_core::NodeCoreInput;
+use super::node_core::NodeCoreEvent;
 use crate::console::log_message;
 use crate::raft::handle::RaftGroup;
 use crate::raft::types::Tokio;
@@ -31,12 +31,12 @@ impl NodeHost for ActorHost<'_> {
         self.actor.raft.group()
     }
 
-    fn spawn(&self, task: BoxFuture<'static, Option<NodeCoreInput>>) {
+    fn spawn(&self, task: BoxFuture<'static, Option<NodeCoreEvent>>) {
         let mailbox = self.context.address();
         spawn(async move {
-            if let Some(input) = task.await {
+            if let Some(event) = task.await {
                 // A closed mailbox means that the node is already stopping.
-                let _ = mailbox.send(input).await;
+                let _ = mailbox.send(event).await;
             }
         });
     }

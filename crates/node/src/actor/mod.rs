@@ -6,19 +6,19 @@
 //! 2. The core processes the event and returns *effects*, such as "send this message" or "probe that port".
 //! 3. The actor executes the effects (`executor.rs`), logs them (`report.rs`) and sets the timer for the next tick.
 //!
-//! An effect that takes time runs as a background task, whose result returns to the actor as a [`NodeCoreInput`].
+//! An effect that takes time runs as a background task, whose result returns to the actor as a [`NodeCoreEvent`].
 //! Requests for the node's status and for job placements are handled in `queries.rs`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use actix::{Actor, ActorFutureExt, Addr, AsyncContext, Context, Handler, Message, SpawnHandle, WrapFuture};
-use image_cloud_base::id::{MemberId, NodeId};
+use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::process::TIMER_RESOLUTION;
-use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
+use image_cloud_base::protocol::election::ElectionMessage;
 use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::membership::cluster_size_warning;
-use image_cloud_base::protocol::peer_frame::HeartbeatDetails;
+use image_cloud_base::protocol::peer_frame::PeerHeartbeat;
 use image_cloud_base::protocol::status::{ClockSkew, NodeState, RaftRole};
 use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::task::spawn;
@@ -26,11 +26,12 @@ use image_cloud_base::time::{self, MonotonicTime};
 use image_cloud_base::timer::sleep_until;
 use image_cloud_core::election::{ElectionEffect, ElectionInput, ElectionPhase, RaftView};
 use image_cloud_core::membership::Membership;
+use image_cloud_core::node_lifecycle::NodeRecoveryInput;
 use tokio::sync::watch;
 
 use crate::actor::host::ActorHost;
 use crate::actor::narrator::Narrator;
-use crate::actor::node_core::{NodeCore, NodeCoreEffect, NodeCoreInput};
+use crate::actor::node_core::{NodeCore, NodeCoreEffect, NodeCoreEvent, TickSample};
 use crate::cluster_upgrade::initialize_cluster_version;
 use crate::console::{self, detail};
 use crate::jobs::{JobQueue, WorkerContext};
@@ -98,7 +99,8 @@ impl Actor for NodeActor {
         let stored_view = raft_views.borrow().clone();
         if stored_view.voters.is_empty() {
             // A new node must know that its log is empty, or after a slow startup its first tick would make it Active.
-            self.core.recovery.record_log(stored_view.last_log.length, self.raft.group().overwritten_entries());
+            let overwritten = self.raft.group().overwritten_entries();
+            self.core.step(time::now(), NodeRecoveryInput::Log { length: stored_view.last_log.length, overwritten });
         } else {
             self.handle(RaftChanged(stored_view), context);
         }
@@ -154,21 +156,24 @@ impl NodeActor {
         let now = time::now();
         self.record_tick_timing(now);
 
-        let sample = self.jobs.sample_load();
-        let timings = executor::raft_timings(self.raft.group(), self.raft.disk_wait_time());
-        let effects = traced::on_tick(&mut self.core, now, self.workers, &sample, timings);
+        let jobs = self.jobs.sample_load();
+        let load = jobs.load;
+        let raft = executor::raft_timings(self.raft.group(), self.raft.disk_wait_time());
+        self.step(now, NodeCoreEvent::Tick(TickSample { workers: self.workers, jobs, raft }), context);
         self.publish_peer_state(now);
-        self.apply_effects(effects, context);
 
         self.report_clock_skew();
         if console::is_concise() {
             show_narration(self.narrator.on_tick(now, &self.core));
         }
-        console::summarize_jobs(now, sample.load);
+        console::summarize_jobs(now, load);
     }
 
-    /// Publishes the core's new state, executes and reports the effects in order, and sets the timer.
-    fn apply_effects(&mut self, effects: Vec<NodeCoreEffect>, context: &mut Context<Self>) {
+    /// Passes an event to the core, publishes its new state, executes and reports the effects, and sets the timer.
+    fn step(&mut self, now: MonotonicTime, event: NodeCoreEvent, context: &mut Context<Self>) {
+        traced::trace_event(self.node_id(), &event);
+        let effects = self.core.step(now, event);
+
         // The core forgets a coordinator that it suspects of failure. The report of that suspicion must still name the
         // coordinator, so read the previously published one before it is overwritten.
         let previous_coordinator = self.shared.view().coordinator;
@@ -282,8 +287,7 @@ impl NodeActor {
             self.log_voters(&membership);
         }
 
-        let effects = self.core.on_membership_change(now, membership);
-        self.apply_effects(effects, context);
+        self.step(now, NodeCoreEvent::Membership(membership), context);
     }
 
     /// Returns the membership if it has changed since the last call.
@@ -330,18 +334,16 @@ impl Handler<RaftChanged> for NodeActor {
         let now = time::now();
         self.share_cluster_id_with_workers();
         self.apply_membership_change(now, context);
-        let effects = traced::on_raft_state(&mut self.core, now, view, self.raft.group().overwritten_entries());
-        self.apply_effects(effects, context);
+        let overwritten = self.raft.group().overwritten_entries();
+        self.step(now, NodeCoreEvent::Raft { view, overwritten }, context);
     }
 }
 
-/// A heartbeat from a peer. Its details are in the same message, so that the coordinator never places a job using a
-/// new heartbeat and an old load report.
+/// A heartbeat from a peer.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub(crate) struct HeartbeatReceived {
-    pub heartbeat: Heartbeat,
-    pub details: HeartbeatDetails,
+    pub received: PeerHeartbeat,
     /// Arrival time, excluding any wait in the mailbox.
     pub at: MonotonicTime,
 }
@@ -350,65 +352,34 @@ impl Handler<HeartbeatReceived> for NodeActor {
     type Result = ();
 
     fn handle(&mut self, message: HeartbeatReceived, context: &mut Self::Context) {
-        let HeartbeatReceived { heartbeat, details, at } = message;
+        let HeartbeatReceived { received, at } = message;
+        let heartbeat = &received.heartbeat;
         if !self.core.has_failed() {
             self.raft.record_clock_sample(heartbeat.member, UnixMillis(heartbeat.unix_ms), at);
             self.shared.record_heartbeat(heartbeat.member, at);
         }
-        let effects = traced::on_heartbeat(&mut self.core, at, heartbeat, details);
-        self.apply_effects(effects, context);
+        self.step(at, NodeCoreEvent::Heartbeat(received), context);
     }
 }
 
-/// A peer's heartbeat connection closed.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub(crate) struct PeerConnectionClosed(pub MemberId);
-
-impl Handler<PeerConnectionClosed> for NodeActor {
+/// The peer listener, commands and background tasks send events that need nothing from the actor.
+impl Message for NodeCoreEvent {
     type Result = ();
-
-    fn handle(&mut self, PeerConnectionClosed(member): PeerConnectionClosed, context: &mut Self::Context) {
-        let effects = self.core.on_disconnect(time::now(), member);
-        self.apply_effects(effects, context);
-    }
 }
 
-/// An election message from a peer.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub(crate) struct ElectionMessageReceived {
-    pub from: MemberId,
-    pub message: ElectionMessage,
-}
-
-impl Handler<ElectionMessageReceived> for NodeActor {
+impl Handler<NodeCoreEvent> for NodeActor {
     type Result = ();
 
-    fn handle(&mut self, received: ElectionMessageReceived, context: &mut Self::Context) {
-        let ElectionMessageReceived { from, message } = received;
-        self.log_election_message(from.node, self.node_id(), &message);
-        if let ElectionMessage::Coordinator { result, .. } = &message
-            && console::is_concise()
-        {
-            show_narration(self.narrator.on_election(result));
+    fn handle(&mut self, event: NodeCoreEvent, context: &mut Self::Context) {
+        if let NodeCoreEvent::Message { from, message } = &event {
+            self.log_election_message(from.node, self.node_id(), message);
+            if let ElectionMessage::Coordinator { result, .. } = message
+                && console::is_concise()
+            {
+                show_narration(self.narrator.on_election(result));
+            }
         }
-        let effects = self.core.receive(time::now(), from, message);
-        self.apply_effects(effects, context);
-    }
-}
-
-/// Lets background tasks and commands send inputs directly to the state machines.
-impl Message for NodeCoreInput {
-    type Result = ();
-}
-
-impl Handler<NodeCoreInput> for NodeActor {
-    type Result = ();
-
-    fn handle(&mut self, input: NodeCoreInput, context: &mut Self::Context) {
-        let effects = self.core.step(time::now(), input);
-        self.apply_effects(effects, context);
+        self.step(time::now(), event, context);
     }
 }
 
@@ -423,8 +394,8 @@ impl Handler<StopNode> for NodeActor {
 
     fn handle(&mut self, StopNode(reason): StopNode, context: &mut Self::Context) -> bool {
         let now = time::now();
-        let effects = self.core.on_stop(now, reason, self.jobs.sample_load().load);
-        self.apply_effects(effects, context);
+        let load = self.jobs.sample_load().load;
+        self.step(now, NodeCoreEvent::Stop { reason: reason.to_owned(), load }, context);
         self.role() == RaftRole::Leader && self.core.peers.has_reachable_peer(now)
     }
 }
@@ -447,7 +418,7 @@ async fn forward_membership_dispute(mut statuses: watch::Receiver<OwnMembershipS
     let is_disputed = statuses.wait_for(|status| *status == OwnMembershipStatus::Unknown).await.is_ok();
     if is_disputed {
         // A closed mailbox means that the node is already stopping.
-        let _ = actor.send(NodeCoreInput::Election(ElectionInput::NotAMember)).await;
+        let _ = actor.send(NodeCoreEvent::from(ElectionInput::NotAMember)).await;
     }
 }
 

@@ -1,9 +1,16 @@
 //! The pure core of a node: its state machines, and the routing between them.
 //!
-//! Each state machine makes one kind of decision. It takes *inputs* and returns *effects*, and performs no I/O. An
-//! effect of one machine is often an input of another, e.g. the failure detector's suspicion goes to the election.
-//! This module delivers those inputs in order. Real and simulated nodes call one method per event, and `executor.rs`
-//! executes the returned effects.
+//! Each state machine makes one kind of decision. It takes *inputs* and returns *effects*, and performs no I/O.
+//!
+//! ```text
+//! event ──▶ step (events.rs) ──▶ inputs ──▶ state machines ──▶ effects ──▶ ../executor.rs
+//!                                  ▲                              │
+//!                                  └───────── routing.rs ─────────┘
+//! ```
+//!
+//! Real and simulated nodes pass every [`NodeCoreEvent`] to [`NodeCore::step`]. After executing its effects, they ask for
+//! the [election to record](NodeCore::election_to_record) and for the [next tick](NodeCore::schedule_tick). A client's
+//! announcement needs a response instead of effects, so it goes to [`NodeCore::place_jobs`].
 //!
 //! A *tick* is a run of the node's timer. The *coordinator* is the elected node, once Raft confirms it as the leader.
 //! In names, *liveness* is the failure detector, and *failure* is the injector of simulated failures.
@@ -24,20 +31,19 @@ use std::time::Duration;
 
 use image_cloud_base::id::{MemberId, NodeId, NodeLoad, Term};
 use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::protocol::election::{CandidateStatus, ElectionMessage, ElectionResult, Heartbeat};
-use image_cloud_base::protocol::load::{CandidateLoadParts, LoadParts, LoadReport};
+use image_cloud_base::protocol::election::{CandidateStatus, ElectionResult};
+use image_cloud_base::protocol::load::{CandidateLoadParts, LoadParts};
 use image_cloud_base::protocol::state_sync::StateSyncResponse;
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::time::MonotonicTime;
-use image_cloud_core::election::{self, Election, ElectionInput, RaftView};
+use image_cloud_core::election::{self, Election, RaftView};
 use image_cloud_core::failure_detector::{self, FailureDetector, FailureDetectorInput};
-use image_cloud_core::failure_injection::{self, FailureInjector, FailureInjectorInput};
-use image_cloud_core::job_placement::{self, JobPlacementInput, NodeLoadTable};
-use image_cloud_core::membership::Membership;
-use image_cloud_core::node_lifecycle::{self, NodeRecovery, NodeRecoveryInput};
+use image_cloud_core::failure_injection::{self, FailureInjector};
+use image_cloud_core::job_placement::{self, NodeLoadTable};
+use image_cloud_core::node_lifecycle::{self, NodeRecovery};
 
 use election_history::UnrecordedElections;
-pub use events::RaftTimings;
+pub use events::{NodeCoreEvent, RaftTimings, TickSample};
 pub use peers::KnownPeers;
 pub use routing::{NodeCoreEffect, NodeCoreInput};
 
@@ -82,25 +88,6 @@ pub struct NodeCoreSettings {
     pub failures: failure_injection::FailureInjectorSettings,
     /// The configured nodes and their HTTP addresses.
     pub configured: BTreeMap<NodeId, HostAndPort>,
-}
-
-/// The node's local measurements at one tick.
-pub(crate) struct NodeTickMeasurements {
-    /// Smoothed load, used for coordinator elections.
-    pub load: NodeLoad,
-    /// Instantaneous load, used for job placement.
-    pub pressure: NodeLoad,
-    pub workers: u32,
-    /// Jobs accepted since startup.
-    pub jobs_accepted: u64,
-    /// When Raft last accepted an append from the leader.
-    pub last_append: Option<MonotonicTime>,
-    /// Duration of the fsync in progress.
-    pub disk_waits: Duration,
-    /// Time that an entry has been waiting for a quorum.
-    pub unconfirmed: Duration,
-    /// The most recent round-trip time to a peer.
-    pub round_trip: Duration,
 }
 
 impl NodeCore {
@@ -151,7 +138,7 @@ impl NodeCore {
         }
     }
 
-    /// Returns the election that this node must now propose for the history. Call it after every input.
+    /// Returns the election that this node must now propose for the history.
     /// `last_recorded` returns the latest term in the applied history.
     pub fn election_to_record(
         &mut self,
@@ -164,24 +151,17 @@ impl NodeCore {
         self.unrecorded_elections.next_proposal(now, &self.raft, last_recorded)
     }
 
-    /// Delivers an input to its state machine and propagates the results to the others. Returns all effects in order.
-    pub fn step(&mut self, now: MonotonicTime, input: impl Into<NodeCoreInput>) -> Vec<NodeCoreEffect> {
-        let mut effects = Vec::new();
-        self.dispatch(now, input, &mut effects);
-        effects
-    }
-
     /// Aligns the regular ticks with the heartbeats, which are sent at `phase` after each multiple of `interval`.
     pub fn with_heartbeat_timer(mut self, interval: Duration, phase: Duration) -> NodeCore {
         self.schedule.follow_heartbeats(interval, phase);
         self
     }
 
-    /// Returns the time of the next tick, if the caller must set its timer or bring it forward. Call it after every input.
+    /// Returns the time of the next tick, if the caller must set its timer or bring it forward.
     pub fn schedule_tick(&mut self, now: MonotonicTime) -> Option<MonotonicTime> {
         let deadline = self.earliest_deadline(now);
         let due = self.schedule.update(now, deadline)?;
-        self.liveness.expect_tick(due);
+        self.liveness.step(now, FailureDetectorInput::Sleeping { until: due });
         Some(due)
     }
 
@@ -202,92 +182,9 @@ impl NodeCore {
         self.schedule.due
     }
 
-    /// Advances timers and feeds in the latest measurements. This is the main step of [`on_tick`](Self::on_tick).
-    pub(crate) fn tick(&mut self, now: MonotonicTime, sample: NodeTickMeasurements) -> Vec<NodeCoreEffect> {
-        self.schedule.record_tick(now);
-        let mut effects = self.step(now, FailureInjectorInput::Tick);
-
-        let own_report = JobPlacementInput::Report {
-            node: self.peers.me(),
-            state: self.recovery.state(),
-            load: sample.pressure,
-            workers: sample.workers,
-            jobs_accepted: sample.jobs_accepted,
-        };
-        self.placement.step(now, own_report);
-
-        if !self.has_failed() {
-            let has_new_append = self.last_append != sample.last_append;
-            if has_new_append {
-                self.last_append = sample.last_append;
-                self.dispatch(now, FailureDetectorInput::Appended, &mut effects);
-            }
-            self.dispatch(now, FailureDetectorInput::Tick, &mut effects);
-        }
-
-        let state = self.recovery.state_for_elections();
-        self.state_at_last_tick = state;
-        self.load_at_last_tick = sample.load;
-        self.dispatch(now, ElectionInput::Own { load: sample.load, state }, &mut effects);
-        self.dispatch(now, ElectionInput::Disk { waits: sample.disk_waits }, &mut effects);
-        self.dispatch(now, ElectionInput::Entries { unconfirmed: sample.unconfirmed }, &mut effects);
-        self.dispatch(now, ElectionInput::RoundTrip(sample.round_trip), &mut effects);
-        self.dispatch(now, ElectionInput::Tick, &mut effects);
-
-        self.dispatch(now, NodeRecoveryInput::ActivePeers(self.peers.active(now)), &mut effects);
-        self.dispatch(now, NodeRecoveryInput::Outsider(self.election.is_excluded()), &mut effects);
-        self.dispatch(now, NodeRecoveryInput::Tick, &mut effects);
-        effects
-    }
-
-    /// Handles a change of the Raft state.
-    pub(crate) fn on_raft_change(&mut self, now: MonotonicTime, view: RaftView) -> Vec<NodeCoreEffect> {
-        self.raft = view.clone();
-        let apply_progress =
-            NodeRecoveryInput::Applied { applied: view.applied, own_term: self.has_applied_own_term() };
-        // The election must learn the new term first. A new leader can make the failure detector trust the old
-        // coordinator again, and an election that is still in the old term would then restore that coordinator.
-        let mut effects = self.step(now, ElectionInput::Raft(view));
-        self.dispatch(now, self.followed_leader_input(), &mut effects);
-        self.dispatch(now, apply_progress, &mut effects);
-        effects
-    }
-
-    /// Handles a peer's heartbeat. Must not be called during a simulated failure.
-    pub(crate) fn on_heartbeat(&mut self, now: MonotonicTime, heartbeat: Heartbeat) -> Vec<NodeCoreEffect> {
-        let node = heartbeat.member.node;
-        self.peers.record_heartbeat(heartbeat.clone(), now);
-        // During a replacement, a node has two incarnations. Only the current one reaches the state machines.
-        if !self.peers.is_current_incarnation(heartbeat.member) {
-            return Vec::new();
-        }
-
-        let report = JobPlacementInput::Report {
-            node,
-            state: heartbeat.state,
-            load: heartbeat.pressure,
-            workers: heartbeat.workers,
-            jobs_accepted: heartbeat.jobs_accepted,
-        };
-        self.placement.step(now, report);
-
-        self.liveness.measure_link(now, node, heartbeat.unix_ms);
-        let mut effects = self.step(now, FailureDetectorInput::Heard { node });
-        self.dispatch(now, ElectionInput::Heartbeat(heartbeat), &mut effects);
-        effects
-    }
-
     /// Returns the peers that report the same coordinator as this node.
     pub fn agreeing_peers(&self) -> BTreeSet<NodeId> {
         self.election.coordinator().map(|coordinator| self.peers.followers_of(coordinator)).unwrap_or_default()
-    }
-
-    /// Handles the load report that supplements a peer's heartbeat or this node's tick. Call it after that event.
-    pub(crate) fn on_load_report(&mut self, now: MonotonicTime, member: MemberId, report: LoadReport) {
-        if !self.has_failed() && self.peers.is_current_incarnation(member) {
-            self.load_parts.insert(member.node, report.parts);
-            self.placement.step(now, JobPlacementInput::Work(member.node, report.work));
-        }
     }
 
     /// Breaks down each candidate's load in an election that has just ended. Omits candidates without a load report.
@@ -299,35 +196,5 @@ impl NodeCore {
             }
         }
         candidates
-    }
-
-    /// Handles the loss of the connection that carried `member`'s heartbeats.
-    pub fn on_disconnect(&mut self, now: MonotonicTime, member: MemberId) -> Vec<NodeCoreEffect> {
-        if self.has_failed() || !self.peers.is_current_incarnation(member) {
-            return Vec::new();
-        }
-        self.step(now, FailureDetectorInput::Closed { node: member.node })
-    }
-
-    /// Handles an election message from a peer.
-    pub fn receive(&mut self, now: MonotonicTime, from: MemberId, message: ElectionMessage) -> Vec<NodeCoreEffect> {
-        if self.has_failed() {
-            return Vec::new();
-        }
-        if let ElectionMessage::Coordinator { result, .. } = &message
-            && result.coordinator.node == from.node
-            && self.raft.voters.contains(&from)
-        {
-            // If this node leads later, it may have to record this election in place of the winner.
-            self.unrecorded_elections.remember(result.clone());
-        }
-        self.step(now, ElectionInput::Received { from, message })
-    }
-
-    /// Handles a membership change. This causes no effects, so the result is always empty.
-    pub fn on_membership_change(&mut self, now: MonotonicTime, membership: Membership) -> Vec<NodeCoreEffect> {
-        self.peers.set_membership(membership);
-        self.watch_peers(now);
-        Vec::new()
     }
 }

@@ -1,53 +1,32 @@
-//! Passes the frequent inputs to the core, and logs them under `RUST_LOG=trace`.
+//! Logs the core's frequent events under `RUST_LOG=trace`.
 //!
 //! Most of their values only tune a timeout or an estimate, so `tests/cluster/core_inputs/` reads them from this log.
-//! Each function must therefore pass on exactly what it logs.
 
-use image_cloud_base::protocol::election::Heartbeat;
-use image_cloud_base::protocol::peer_frame::HeartbeatDetails;
-use image_cloud_base::time::MonotonicTime;
-use image_cloud_core::election::RaftView;
+use image_cloud_base::id::NodeId;
 
-use crate::actor::node_core::{NodeCore, NodeCoreEffect, RaftTimings};
-use crate::jobs::LoadSample;
+use crate::actor::node_core::{NodeCoreEvent, TickSample};
 
-pub(super) fn on_tick(
-    core: &mut NodeCore,
-    now: MonotonicTime,
-    workers: u32,
-    jobs: &LoadSample,
-    raft: RaftTimings,
-) -> Vec<NodeCoreEffect> {
-    if is_tracing() {
-        let node = core.peers.me();
-        let accepted = jobs.counters.accepted;
-        verbose!("node {node}: tick with workers: {workers}, jobs_accepted: {accepted}, {:?}, {raft:?}", jobs.report);
+pub(super) fn trace_event(node: NodeId, event: &NodeCoreEvent) {
+    if !is_tracing() {
+        return;
     }
-    core.on_tick(now, workers, jobs, raft)
-}
-
-pub(super) fn on_raft_state(
-    core: &mut NodeCore,
-    now: MonotonicTime,
-    view: RaftView,
-    overwritten: u64,
-) -> Vec<NodeCoreEffect> {
-    if is_tracing() {
-        verbose!("node {}: {view:?}, overwritten: {overwritten}", core.peers.me());
+    match event {
+        NodeCoreEvent::Tick(TickSample { workers, jobs, raft }) => {
+            let accepted = jobs.counters.accepted;
+            let report = jobs.report;
+            verbose!("node {node}: tick with workers: {workers}, jobs_accepted: {accepted}, {report:?}, {raft:?}");
+        }
+        NodeCoreEvent::Raft { view, overwritten } => verbose!("node {node}: {view:?}, overwritten: {overwritten}"),
+        NodeCoreEvent::Heartbeat(received) => {
+            verbose!("node {node}: heartbeat from node {}: {received:?}", received.heartbeat.member.node);
+        }
+        // These are logged at other levels, or through their effects.
+        NodeCoreEvent::Membership(_)
+        | NodeCoreEvent::Disconnected(_)
+        | NodeCoreEvent::Message { .. }
+        | NodeCoreEvent::Stop { .. }
+        | NodeCoreEvent::Input(_) => {}
     }
-    core.on_raft_state(now, view, overwritten)
-}
-
-pub(super) fn on_heartbeat(
-    core: &mut NodeCore,
-    now: MonotonicTime,
-    heartbeat: Heartbeat,
-    details: HeartbeatDetails,
-) -> Vec<NodeCoreEffect> {
-    if is_tracing() {
-        verbose!("node {}: heartbeat from node {}: {heartbeat:?}, {details:?}", core.peers.me(), heartbeat.member.node);
-    }
-    core.on_detailed_heartbeat(now, heartbeat, details)
 }
 
 /// Stands in for `log::trace!`, which `Cargo.toml` compiles out.

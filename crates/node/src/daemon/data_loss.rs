@@ -14,7 +14,7 @@ use image_cloud_base::protocol::status::StaleData;
 use image_cloud_base::task::spawn_blocking;
 use image_cloud_core::election;
 
-use crate::actor::node_core::NodeCoreInput;
+use crate::actor::node_core::NodeCoreEvent;
 use crate::data_dir::DataDir;
 use crate::services::Node;
 use crate::state::quorum::lost_majority;
@@ -44,7 +44,7 @@ pub async fn stop_if_data_is_stale(directory: &Arc<DataDir>, node: &Node) -> Inf
         let StaleData { has: log_end, had: once_acknowledged } = stale_data;
         let reason = HandshakeRejection::OldCopy { caller: member, has: log_end, had: once_acknowledged }.to_string();
         // A closed mailbox means that the node is already stopping.
-        let _ = node.actor.send(NodeCoreInput::Election(election::ElectionInput::OldCopy { why: reason })).await;
+        let _ = node.actor.send(NodeCoreEvent::from(election::ElectionInput::OldCopy { why: reason })).await;
     }
     std::future::pending().await
 }

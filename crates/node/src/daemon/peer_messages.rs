@@ -7,13 +7,14 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use image_cloud_base::id::MemberId;
 use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
-use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
+use image_cloud_base::protocol::election::ElectionMessage;
 use image_cloud_base::protocol::message_summary::Endpoint;
-use image_cloud_base::protocol::peer_frame::HeartbeatDetails;
+use image_cloud_base::protocol::peer_frame::PeerHeartbeat;
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
 use image_cloud_base::time;
 
-use crate::actor::{ElectionMessageReceived, GetSyncState, HeartbeatReceived, PeerConnectionClosed};
+use crate::actor::node_core::NodeCoreEvent;
+use crate::actor::{GetSyncState, HeartbeatReceived};
 use crate::console::log_message;
 use crate::pause;
 use crate::services::Node;
@@ -62,16 +63,17 @@ impl InboundPeerHandler {
 }
 
 impl PeerMessageHandler for InboundPeerHandler {
-    fn heartbeat(&self, heartbeat: Heartbeat, details: HeartbeatDetails) {
+    fn heartbeat(&self, received: PeerHeartbeat) {
+        let member = received.heartbeat.member;
         // If another computer reaches this node at an additional address, tell discovery to move the node there.
-        if self.discovery_host.is_some() && self.node.remote_members().contains(&heartbeat.member) {
+        if self.discovery_host.is_some() && self.node.remote_members().contains(&member) {
             self.node.shared.reachability.reached_address.send_replace(self.discovery_host);
         }
-        self.node.membership.links.record_heartbeat(heartbeat.member);
-        if let Some(bytes) = details.report.and_then(|report| report.disk_headroom_bytes) {
-            self.node.ledger.raft.record_disk_headroom(heartbeat.member, bytes);
+        self.node.membership.links.record_heartbeat(member);
+        if let Some(bytes) = received.report.and_then(|report| report.disk_headroom_bytes) {
+            self.node.ledger.raft.record_disk_headroom(member, bytes);
         }
-        if self.node.actor.try_send(HeartbeatReceived { heartbeat, details, at: time::now() }).is_err() {
+        if self.node.actor.try_send(HeartbeatReceived { received, at: time::now() }).is_err() {
             self.log_dropped("a heartbeat");
         }
     }
@@ -81,13 +83,13 @@ impl PeerMessageHandler for InboundPeerHandler {
     }
 
     fn closed(&self, member: MemberId) {
-        if self.node.actor.try_send(PeerConnectionClosed(member)).is_err() {
+        if self.node.actor.try_send(NodeCoreEvent::Disconnected(member)).is_err() {
             self.log_dropped("a disconnect notification");
         }
     }
 
     fn election(&self, from: MemberId, message: ElectionMessage) {
-        if self.node.actor.try_send(ElectionMessageReceived { from, message }).is_err() {
+        if self.node.actor.try_send(NodeCoreEvent::Message { from, message }).is_err() {
             self.log_dropped("an election message");
         }
     }

@@ -13,7 +13,7 @@ use image_cloud_base::protocol::election::{
 use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::protocol::heartbeat_acks::{HeartbeatAcks, PeerAck};
 use image_cloud_base::protocol::load::LoadReport;
-use image_cloud_base::protocol::peer_frame::HeartbeatDetails;
+use image_cloud_base::protocol::peer_frame::PeerHeartbeat;
 use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::{now, unix_millis};
 use image_cloud_core::membership::Membership;
@@ -74,7 +74,7 @@ fn check_transport(handler: &InboundPeerHandler, config: &ClusterConfig) {
     let has_state = |state: &str| format!("{peers:?}").contains(state);
 
     assert!(has_state("has_heartbeat_since_check: false"));
-    handler.heartbeat(heartbeat(), HeartbeatDetails::default());
+    handler.heartbeat(heartbeat().into());
     assert!(has_state("has_heartbeat_since_check: true"));
 
     assert!(has_state("source: Mutex { data: None"));
@@ -87,7 +87,7 @@ fn check_disk_headroom(handler: &InboundPeerHandler) {
     let disk_space = handler.node.ledger.raft.disk_space();
     let ledger_bytes = 0;
     let report = LoadReport { disk_headroom_bytes: Some(100), ..LoadReport::default() };
-    handler.heartbeat(heartbeat(), HeartbeatDetails { report: Some(report), ..HeartbeatDetails::default() });
+    handler.heartbeat(PeerHeartbeat { report: Some(report), ..heartbeat().into() });
     assert!(!disk_space.try_reserve(101, ledger_bytes, &voters));
     assert!(disk_space.try_reserve(99, ledger_bytes, &voters));
 }
@@ -98,7 +98,7 @@ async fn check_round_trip(handler: &InboundPeerHandler) {
     repeat_until("the round trip is published", || {
         let ack = PeerAck::new(shared.member, Some(now() - round_trip), true);
         let acks = HeartbeatAcks::new(now(), vec![ack]);
-        handler.heartbeat(heartbeat(), HeartbeatDetails { acks: Some(acks), ..HeartbeatDetails::default() });
+        handler.heartbeat(PeerHeartbeat { acks: Some(acks), ..heartbeat().into() });
         *shared.quorum_round_trip.lock() >= Some(round_trip)
     })
     .await;

@@ -39,7 +39,7 @@ use super::{
     address_changes, data_loss, heartbeats, joined_node, member_events, persist_cluster_version, raft_status_log,
     share_link_listener, standby,
 };
-use crate::actor::node_core::{NodeCore, NodeCoreInput, NodeCoreSettings};
+use crate::actor::node_core::{NodeCore, NodeCoreEvent, NodeCoreSettings};
 use crate::actor::{NodeActor, NodeActorComponents};
 use crate::admin::NodeError;
 use crate::data_dir::DataDir;
@@ -427,7 +427,7 @@ async fn run_until_stopped(
     let ProcessContext { options: NodeOptions { id, config, .. }, directory, parent, .. } = process;
     let end_simulated_failure = async || {
         // A closed mailbox means that the node is already stopping.
-        let _ = node.actor.send(NodeCoreInput::Failure(failure_injection::FailureInjectorInput::End)).await;
+        let _ = node.actor.send(NodeCoreEvent::from(failure_injection::FailureInjectorInput::End)).await;
     };
     let memberships = node.ledger.raft.memberships();
     let member_hosts =

@@ -84,7 +84,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::ledger::LedgerService;
 use super::member_changes::{self, ABSTAIN_WINDOW, ChangeError};
-use crate::actor::node_core::NodeCoreInput;
+use crate::actor::node_core::NodeCoreEvent;
 use crate::actor::{GetLastContact, NodeActor};
 use crate::cluster_upgrade::handshake_timeout;
 use crate::cluster_upgrade::{UpgradeError, raise_cluster_version};
@@ -363,7 +363,7 @@ impl MembershipService {
         let node_id = self.ledger.shared.node();
         let mut views = self.ledger.raft.views();
         let step_down = election::ElectionInput::GiveUpLead { until: time::now() + ABSTAIN_WINDOW };
-        if self.node.send(NodeCoreInput::Election(step_down)).await.is_err() {
+        if self.node.send(NodeCoreEvent::from(step_down)).await.is_err() {
             return ProblemDetails::new(ProblemCode::Internal, "the node is stopping");
         }
         let leader_changed = views.wait_for(|view| view.leader.is_some_and(|leader| leader != node_id));

@@ -33,7 +33,7 @@ use super::blobs::BlobService;
 use super::ledger::LedgerService;
 use super::members::MembershipService;
 use super::rights::RightsService;
-use crate::actor::node_core::NodeCoreInput;
+use crate::actor::node_core::NodeCoreEvent;
 use crate::actor::{GetStatus, NodeActor, PlaceJobs, process_stats};
 use crate::console::log_message;
 use crate::jobs::{Admission, JobAdmissionRequest, JobQueue};
@@ -225,7 +225,7 @@ impl Node {
     /// Fails if the node is stopping.
     pub async fn fail(&self, duration: Duration) -> Result<(), ProblemDetails> {
         self.actor
-            .send(NodeCoreInput::Failure(failure_injection::FailureInjectorInput::Command(duration)))
+            .send(NodeCoreEvent::from(failure_injection::FailureInjectorInput::Command(duration)))
             .await
             .map_err(stopping_error)
     }

@@ -33,8 +33,8 @@ use image_cloud_base::protocol::codec::MAX_MESSAGE_BYTES;
 use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
 use image_cloud_base::protocol::membership::{HandshakeNodeStatus, MemberAddresses};
 use image_cloud_base::protocol::peer_frame::{
-    self, HandshakeRejection, HeartbeatDetails, MAX_HANDSHAKE_BYTES, OpaqueBytes, PeerHandshakeRequest,
-    PeerHandshakeResponse, PeerTrafficClass, PeerWireFrame, VersionMismatchError,
+    self, HandshakeRejection, MAX_HANDSHAKE_BYTES, OpaqueBytes, PeerHandshakeRequest, PeerHandshakeResponse,
+    PeerHeartbeat, PeerTrafficClass, PeerWireFrame, VersionMismatchError,
 };
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
 use image_cloud_base::time::{self, MonotonicTime};
@@ -70,7 +70,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Handles messages from peers. Methods must not block.
 pub trait PeerMessageHandler: Send + Sync + 'static {
-    fn heartbeat(&self, heartbeat: Heartbeat, details: HeartbeatDetails);
+    fn heartbeat(&self, received: PeerHeartbeat);
 
     /// Called when `member` has opened a connection from `source`.
     fn connected(&self, _member: MemberId, _source: IpAddr) {}
@@ -525,21 +525,18 @@ impl<I: PeerMessageHandler> PeerListener<I> {
         frame: PeerWireFrame,
     ) -> Result<Option<InboundPeerRequest>, ConnectionCloseReason> {
         let purpose = hello.purpose;
-        let deliver_heartbeat = |heartbeat, details| {
-            check_heartbeat(hello, &heartbeat)?;
-            self.handler.heartbeat(heartbeat, details);
+        let deliver_heartbeat = |received: PeerHeartbeat| {
+            check_heartbeat(hello, &received.heartbeat)?;
+            self.handler.heartbeat(received);
             Ok(None)
         };
         // Each type of frame is allowed only on a connection with the matching purpose.
         match frame {
-            PeerWireFrame::Heartbeat(heartbeat) => deliver_heartbeat(heartbeat, HeartbeatDetails::default()),
+            PeerWireFrame::Heartbeat(heartbeat) => deliver_heartbeat(heartbeat.into()),
             PeerWireFrame::HeartbeatWithLoad(heartbeat, report) => {
-                deliver_heartbeat(heartbeat, HeartbeatDetails { report: Some(report), ..HeartbeatDetails::default() })
+                deliver_heartbeat(PeerHeartbeat { report: Some(report), ..heartbeat.into() })
             }
-            PeerWireFrame::HeartbeatWithAcks(frame) => {
-                let (heartbeat, details) = frame.into_parts();
-                deliver_heartbeat(heartbeat, details)
-            }
+            PeerWireFrame::HeartbeatWithAcks(frame) => deliver_heartbeat(frame.into()),
             PeerWireFrame::Election(message) if purpose == PeerTrafficClass::Control => {
                 self.handler.election(hello.member, message);
                 Ok(None)

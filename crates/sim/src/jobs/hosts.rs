@@ -11,7 +11,7 @@ use image_cloud_base::protocol::job::{EncryptionRequest, EncryptionResponse};
 use image_cloud_base::protocol::placement::PlacementHints;
 use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::time::MonotonicTime;
-use image_cloud_core::job_placement::{JobPlacementInput, JobPlacementSettings, NodeLoadTable};
+use image_cloud_core::job_placement::{JobPlacementInput, JobPlacementSettings, NodeLoadReport, NodeLoadTable};
 use image_cloud_node::jobs::LoadSample;
 
 use super::node::JobNode;
@@ -96,18 +96,15 @@ impl Hosts for FixedCoordinator {
         for (index, job_node) in nodes.iter_mut().enumerate() {
             let node = NodeId(index as u16 + 1);
             let LoadSample { pressure, counters, report, .. } = job_node.queue.sample_load(now);
-            let heartbeat = JobPlacementInput::Report {
-                node,
+            let heartbeat = NodeLoadReport {
                 state: NodeState::Active,
                 // The pressure is the instantaneous load, as opposed to the average.
                 load: pressure,
                 workers: job_node.workers,
                 jobs_accepted: counters.accepted,
+                work: if self.reports_only_load { None } else { Some(report.work) },
             };
-            self.table.step(now, heartbeat);
-            if !self.reports_only_load {
-                self.table.step(now, JobPlacementInput::Work(node, report.work));
-            }
+            self.table.step(now, JobPlacementInput::Report(node, heartbeat));
         }
     }
 }

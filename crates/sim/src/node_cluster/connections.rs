@@ -60,7 +60,7 @@ impl SimCluster {
         match rejection {
             // A node exits when it learns that it was removed.
             HandshakeRejection::Removed { .. } => self.kill(from),
-            HandshakeRejection::NotAMember { .. } => self.send_input(from, ElectionInput::NotAMember),
+            HandshakeRejection::NotAMember { .. } => self.step(from, ElectionInput::NotAMember),
             _ => {}
         }
     }

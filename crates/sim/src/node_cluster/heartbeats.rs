@@ -6,10 +6,11 @@
 
 use std::time::Duration;
 
-use image_cloud_base::protocol::peer_frame::HeartbeatDetails;
+use image_cloud_base::protocol::peer_frame::PeerHeartbeat;
 use image_cloud_base::protocol::peer_frame::PeerTrafficClass;
 use image_cloud_core::heartbeat_filter::{HeartbeatFilter, HeartbeatRate};
 use image_cloud_node::actor::executor;
+use image_cloud_node::actor::node_core::NodeCoreEvent;
 use image_cloud_node::actor::outgoing_heartbeat::{HeartbeatInputs, OutgoingHeartbeat, next_heartbeat};
 use openraft::AsyncRuntime;
 
@@ -83,8 +84,8 @@ impl SimCluster {
                 let is_delivered = cluster.deliver(sender, to, PeerTrafficClass::Heartbeat, body).await;
                 if is_delivered {
                     cluster.nodes.lock().unwrap()[to].peer_states.insert(sender, heartbeat.state);
-                    let details = HeartbeatDetails { report: Some(report), acks: Some(acks), sparse_interval };
-                    cluster.drive(to, |core| core.on_detailed_heartbeat(now(), heartbeat, details));
+                    let received = PeerHeartbeat { heartbeat, report: Some(report), acks: Some(acks), sparse_interval };
+                    cluster.step(to, NodeCoreEvent::Heartbeat(received));
                 }
             });
         }

@@ -15,7 +15,7 @@ use image_cloud_base::protocol::peer_frame::PeerTrafficClass;
 use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
 use image_cloud_core::failure_detector::PortProbeOutcome;
 use image_cloud_node::actor::executor::NodeHost;
-use image_cloud_node::actor::node_core::{NodeCore, NodeCoreInput};
+use image_cloud_node::actor::node_core::{NodeCore, NodeCoreEvent};
 use image_cloud_node::raft::handle::RaftGroup;
 use openraft::AsyncRuntime;
 
@@ -37,7 +37,7 @@ impl NodeHost for SimHost<'_> {
         &self.group
     }
 
-    fn spawn(&self, task: BoxFuture<'static, Option<NodeCoreInput>>) {
+    fn spawn(&self, task: BoxFuture<'static, Option<NodeCoreEvent>>) {
         let cluster = self.cluster.clone();
         let index = self.index;
         let epoch = self.epoch;
@@ -45,7 +45,7 @@ impl NodeHost for SimHost<'_> {
             let Some(input) = task.await else { return };
             let is_alive = cluster.world.wait_while_paused(index, epoch).await;
             if is_alive {
-                cluster.send_input(index, input);
+                cluster.step(index, input);
             }
         });
     }
@@ -63,7 +63,7 @@ impl NodeHost for SimHost<'_> {
         SimRuntime::spawn(async move {
             let body = SimMessageBody::Election(Box::new(message.clone()));
             if cluster.deliver(sender, to, PeerTrafficClass::Control, body).await {
-                cluster.drive(to, |core| core.receive(now(), sender, message));
+                cluster.step(to, NodeCoreEvent::Message { from: sender, message });
             }
         });
     }

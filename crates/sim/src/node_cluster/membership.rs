@@ -114,7 +114,7 @@ impl SimCluster {
                 |_, place| async move { Ok(HandshakeNodeStatus { member, place, last_log: world.last_log(index) }) };
             match member_changes::execute(&group, &membership, request, identify, || world.wall_time()).await {
                 Err(ChangeError::LeaderIsLeaving) => {
-                    self.send_input(leader, ElectionInput::GiveUpLead { until: now() + ABSTAIN_WINDOW });
+                    self.step(leader, ElectionInput::GiveUpLead { until: now() + ABSTAIN_WINDOW });
                     SimRuntime::sleep(STEP_DOWN_DELAY).await;
                 }
                 Ok(_) | Err(_) => return,

@@ -26,7 +26,7 @@ use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_core::election::{BootstrapMode, ElectionSettings};
 use image_cloud_core::{election, failure_detector, failure_injection, node_lifecycle};
 use image_cloud_node::actor::executor;
-use image_cloud_node::actor::node_core::{NodeCore, NodeCoreEffect, NodeCoreInput, NodeCoreSettings};
+use image_cloud_node::actor::node_core::{NodeCore, NodeCoreEffect, NodeCoreEvent, NodeCoreSettings, TickSample};
 use image_cloud_node::jobs::LoadSample;
 use image_cloud_node::raft::RaftCommand;
 use image_cloud_node::raft::handle::RaftGroup;
@@ -228,7 +228,7 @@ impl SimCluster {
             SimRuntime::sleep(latency + cluster.world.round_trip_delay(killed, peer)).await;
             let is_peer_alive = cluster.world.wait_while_paused(peer, peer_epoch).await;
             if is_peer_alive {
-                cluster.drive(peer, |core| core.on_disconnect(now(), killed_member));
+                cluster.step(peer, NodeCoreEvent::Disconnected(killed_member));
             }
         });
     }
@@ -250,17 +250,12 @@ impl SimCluster {
     /// Begins a graceful shutdown.
     pub fn stop(&self, index: usize, reason: &str) {
         let load = self.load(index).into();
-        self.drive(index, |core| core.on_stop(now(), reason, load));
+        self.step(index, NodeCoreEvent::Stop { reason: reason.to_owned(), load });
     }
 
     /// Suspends or resumes the process, as SIGSTOP and SIGCONT do.
     pub fn set_paused(&self, index: usize, is_paused: bool) {
         self.world.set_paused(index, is_paused);
-    }
-
-    /// Delivers an input to the node's core, and executes the resulting effects.
-    pub fn send_input(&self, index: usize, input: impl Into<NodeCoreInput>) {
-        self.drive(index, |core| core.step(now(), input));
     }
 
     /// Sets a node's base load and jitter.
@@ -276,10 +271,8 @@ impl SimCluster {
     /// Passes the node's own load and state to the election logic in its core.
     fn report_load(&self, index: usize) {
         let load = NodeLoad::from(self.load(index));
-        self.drive(index, |core| {
-            let state = core.recovery.state_for_elections();
-            core.step(now(), election::ElectionInput::Own { load, state })
-        });
+        let Some(state) = self.inspect(index, |core| core.recovery.state_for_elections()) else { return };
+        self.step(index, election::ElectionInput::Own { load, state });
     }
 
     /// Returns the node's base load.
@@ -342,14 +335,13 @@ impl SimCluster {
         Ok(history)
     }
 
-    /// Calls `step` on the node's core, and executes the effects that it returns. Does nothing if the node is paused or
-    /// not running.
-    fn drive(&self, index: usize, step: impl FnOnce(&mut NodeCore) -> Vec<NodeCoreEffect>) {
+    /// Passes an event to the node's core, and executes the effects. Does nothing if the node is paused or not running.
+    pub fn step(&self, index: usize, event: impl Into<NodeCoreEvent>) {
         let Some((group, epoch)) = self.world.running_group(index) else { return };
         if self.world.is_paused(index) {
             return;
         }
-        let Some(effects) = self.with_core(index, step) else { return };
+        let Some(effects) = self.with_core(index, |core| core.step(now(), event)) else { return };
         let host = SimHost { cluster: self, index, epoch, group };
         for effect in effects {
             if !self.is_skipped_campaign(&effect) {
@@ -398,8 +390,8 @@ impl SimCluster {
         self.sync_raft_view(index, epoch);
         let (workers, sample) = self.refresh_load(index);
         let disk_wait = self.world.update_sync_timer(index);
-        let timings = executor::raft_timings(&group, disk_wait);
-        self.drive(index, |core| core.on_tick(now(), workers, &sample, timings));
+        let raft = executor::raft_timings(&group, disk_wait);
+        self.step(index, NodeCoreEvent::Tick(TickSample { workers, jobs: sample, raft }));
     }
 
     /// Whether the effect is a campaign (a request for Raft votes) that must not run.
@@ -445,7 +437,7 @@ impl SimCluster {
         self.sync_membership(index, &group);
         let has_view_changed = self.inspect(index, |core| core.raft != view).unwrap_or(false);
         if has_view_changed {
-            self.drive(index, |core| core.on_raft_state(now(), view, group.overwritten_entries()));
+            self.step(index, NodeCoreEvent::Raft { view, overwritten: group.overwritten_entries() });
         }
     }
 
@@ -459,7 +451,7 @@ impl SimCluster {
             if let Some(routes) = PeerRoutes::from_membership(group.me(), &membership) {
                 self.nodes.lock().unwrap()[index].routes = routes;
             }
-            self.drive(index, |core| core.on_membership_change(now(), membership));
+            self.step(index, NodeCoreEvent::Membership(membership));
         }
     }
 }

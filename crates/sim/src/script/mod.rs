@@ -99,9 +99,9 @@ impl ScriptedNodes {
             ["remove", node] => cluster.remove(parse_node(node)),
             ["remove", first, second] => cluster.remove_jointly(&[parse_node(first), parse_node(second)]),
             [action @ ("pause" | "resume"), node] => cluster.set_paused(parse_node(node), action == "pause"),
-            ["recover", node] => cluster.send_input(parse_node(node), FailureInjectorInput::End),
+            ["recover", node] => cluster.step(parse_node(node), FailureInjectorInput::End),
             ["fail", node, time] => {
-                cluster.send_input(parse_node(node), FailureInjectorInput::Command(parse_duration(time)));
+                cluster.step(parse_node(node), FailureInjectorInput::Command(parse_duration(time)));
             }
             ["stop", node] => cluster.stop(parse_node(node), "shutdown"),
 

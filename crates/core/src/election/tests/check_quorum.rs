@@ -85,13 +85,13 @@ fn e8_followers_and_coordinators_with_quorum_stay_unmuted() {
 /// Returns a coordinator that lacks `missing` from both peers, which still reach each other.
 fn coordinator_without(missing: Missing) -> Election {
     let mut election = coordinator();
-    election.record_quorum_ack_age(None);
+    election.step(ms(0), ElectionInput::QuorumAckAge(None));
     for (peer, other) in [(2, 3), (3, 2)] {
         let mut acks = vec![PeerAck::new(member(other), None, true)];
         if missing == Missing::RaftAcks {
             acks.push(PeerAck::new(member(1), None, true));
         }
-        election.record_acks(ms(0), member(peer), Some(&HeartbeatAcks::new(ms(0), acks)));
+        election.step(ms(0), ElectionInput::Acks { from: member(peer), acks: Some(HeartbeatAcks::new(ms(0), acks)) });
         if missing == Missing::Heartbeats {
             election.step(ms(0), suspected(peer));
         }
@@ -131,7 +131,8 @@ fn e8_peer_with_hung_disk_is_no_successor() {
     let mut election = coordinator_without(Missing::RaftAcks);
     election.step(ms(0), peer_sync(2, 6_000));
     let only_coordinator = vec![PeerAck::new(member(1), None, true)];
-    election.record_acks(ms(0), member(3), Some(&HeartbeatAcks::new(ms(0), only_coordinator)));
+    election
+        .step(ms(0), ElectionInput::Acks { from: member(3), acks: Some(HeartbeatAcks::new(ms(0), only_coordinator)) });
     for now in (0..2_000).step_by(10) {
         assert!(!election.step(ms(now), ElectionInput::Tick).contains(&ElectionEffect::FallSilent));
     }

@@ -12,7 +12,10 @@ fn round_trips_determine_the_quorum_latency_and_the_reachable_peers() {
     for (peer, sent_ms, round_trip_ms) in [(1, 5000, 100), (3, 7000, 30)] {
         election.step(ms(200), heartbeat(peer, leadership(1, 1)));
         let ack = PeerAck::new(member(2), Some(ms(200 - round_trip_ms)), true);
-        election.record_acks(ms(200), member(peer), Some(&HeartbeatAcks::new(ms(sent_ms), vec![ack])));
+        election.step(
+            ms(200),
+            ElectionInput::Acks { from: member(peer), acks: Some(HeartbeatAcks::new(ms(sent_ms), vec![ack])) },
+        );
     }
     assert_eq!(election.quorum_round_trip(), Some(Duration::from_millis(30)));
     // Each echo includes the time that this node held it. A round trip must take under a third of the lease.

@@ -100,7 +100,7 @@ fn coordinator_is_named_after_its_first_heartbeat_unless_its_election_was_shown(
     let result = won_by(2, 7);
     core.step(NOW, ElectionInput::Learned(result.coordinator));
     assert!(narrator.describe_situation(NOW, &core).unwrap().starts_with("waiting for node 2"));
-    core.step(NOW, FailureDetectorInput::Heard { node: NodeId(2) });
+    core.step(NOW, FailureDetectorInput::Heard { node: NodeId(2), sent_unix_ms: 0 });
     assert_eq!(narrator.describe_situation(NOW, &core).unwrap(), "node 2 is the coordinator in term 7");
     narrator.on_election(&result);
     assert_eq!(narrator.describe_situation(NOW, &core), None);

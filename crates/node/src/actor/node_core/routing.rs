@@ -107,7 +107,7 @@ impl NodeCore {
                 // Followers of the same coordinator send each other fewer heartbeats. They return to the full rate when
                 // they see the loss in this node's next heartbeat, so expect that rate only after a round trip.
                 let round_trip = self.election.quorum_round_trip().unwrap_or_default();
-                self.liveness.expect_full_rate(now + round_trip);
+                self.liveness.step(now, FailureDetectorInput::FullRate { from: now + round_trip });
                 inputs.push_back(NodeRecoveryInput::Coordinator(None).into());
             }
             NodeCoreEffect::Liveness(FailureDetectorEffect::Found { round, node, finding }) => {
@@ -176,7 +176,7 @@ impl NodeCore {
         }
         // The detector must also notice a coordinator that fails before its first heartbeat arrives.
         if let Some(coordinator) = self.last_coordinator {
-            self.liveness.expect_heartbeats(now, coordinator.node);
+            self.liveness.step(now, FailureDetectorInput::Coordinator(coordinator.node));
         }
     }
 
@@ -188,7 +188,7 @@ impl NodeCore {
             let is_removed_or_replaced = new_watched.get(node) != Some(old_incarnation);
             if is_removed_or_replaced {
                 peers_except_replaced.remove(node);
-                self.election.forget_peer(*node);
+                self.election.step(now, ElectionInput::PeerLeft(*node));
                 self.load_parts.remove(node);
             }
         }

@@ -4,12 +4,13 @@ use std::collections::VecDeque;
 
 use image_cloud_base::completion_time::JobSize;
 use image_cloud_base::id::{Incarnation, LogPosition};
-use image_cloud_base::protocol::election::{ElectionCause, ElectionRoundId};
-use image_cloud_base::protocol::load::{JobWork, ServiceTime};
-use image_cloud_base::protocol::peer_frame::HeartbeatDetails;
+use image_cloud_base::protocol::election::{ElectionCause, ElectionMessage, ElectionRoundId, Heartbeat};
+use image_cloud_base::protocol::load::{JobWork, LoadReport, ServiceTime};
+use image_cloud_base::protocol::peer_frame::PeerHeartbeat;
 use image_cloud_base::protocol::placement::PlacementHints;
 use image_cloud_base::protocol::state_sync::PlacementLoadEntry;
 use image_cloud_base::protocol::status::ElectedCoordinator;
+use image_cloud_core::node_lifecycle::NodeRecoveryInput;
 
 use super::*;
 use crate::jobs::LoadSample;
@@ -41,12 +42,8 @@ pub fn start_among(nodes: u16) -> NodeCore {
         configured: (1..=nodes).map(|node| (NodeId(node), format!("127.0.0.1:800{node}").parse().unwrap())).collect(),
     };
     let mut core = NodeCore::new(NOW, 0, settings);
-    core.on_tick(
-        NOW,
-        1,
-        &LoadSample { load: 0.1.into(), pressure: 0.2.into(), ..LoadSample::default() },
-        RaftTimings::default(),
-    );
+    let jobs = LoadSample { load: 0.1.into(), pressure: 0.2.into(), ..LoadSample::default() };
+    core.step(NOW, NodeCoreEvent::Tick(TickSample { workers: 1, jobs, ..TickSample::default() }));
     core
 }
 
@@ -72,11 +69,7 @@ pub fn hear(core: &mut NodeCore, node: u16, state: NodeState, job_ms: u64) {
         variable_percent: 0,
         is_lower_bound: false,
     });
-    core.on_detailed_heartbeat(
-        NOW,
-        heartbeat,
-        HeartbeatDetails { report: Some(report), ..HeartbeatDetails::default() },
-    );
+    core.step(NOW, NodeCoreEvent::Heartbeat(PeerHeartbeat { report: Some(report), ..heartbeat.into() }));
 }
 
 /// Returns the result of one of Raft's own elections.
@@ -134,7 +127,7 @@ fn peer_gets_jobs_until_it_is_suspected() {
     hear(&mut core, 2, NodeState::Active, 10);
     for millis in (0..300).step_by(5) {
         let now = NOW + Duration::from_millis(millis);
-        core.on_tick(now, 1, &LoadSample::default(), RaftTimings::default());
+        core.step(now, NodeCoreEvent::Tick(TickSample { workers: 1, ..TickSample::default() }));
         let is_placed = place(&mut core, now) == Some(NodeId(2));
         assert_eq!(is_placed, !core.election.suspects(NodeId(2)), "after {millis} ms");
     }
@@ -146,12 +139,14 @@ fn peer_gets_jobs_until_it_is_suspected() {
 fn standing(core: &mut NodeCore) -> Option<(NodeLoad, NodeState)> {
     let round = ElectionRoundId { caller: NodeId(2), number: 1 };
     let query = ElectionMessage::LoadQuery { round, vacancy: None, cause: ElectionCause::NoCoordinator };
-    core.receive(NOW, member(2), query).into_iter().find_map(|effect| match effect {
-        NodeCoreEffect::Election(election::ElectionEffect::Send {
-            message: ElectionMessage::LoadResponse { standing, .. },
-            ..
-        }) => Some((standing.load, standing.state)),
-        _ => None,
+    core.step(NOW, NodeCoreEvent::Message { from: member(2), message: query }).into_iter().find_map(|effect| {
+        match effect {
+            NodeCoreEffect::Election(election::ElectionEffect::Send {
+                message: ElectionMessage::LoadResponse { standing, .. },
+                ..
+            }) => Some((standing.load, standing.state)),
+            _ => None,
+        }
     })
 }
 

@@ -108,11 +108,11 @@ mod tests {
             let (mut schedule, mut detector) = (TickSchedule::new(settings.tick), FailureDetector::new(settings));
             schedule.follow_heartbeats(Duration::from_millis(interval_ms), Duration::ZERO);
             let (mut now, mut ticks) = (MonotonicTime::from_millis(heard_ms), 0);
-            detector.step(now, FailureDetectorInput::Heard { node: NodeId(2) });
+            detector.step(now, FailureDetectorInput::Heard { node: NodeId(2), sent_unix_ms: heard_ms });
             while detector.step(now, FailureDetectorInput::Tick).is_empty() {
                 schedule.record_tick(now);
                 (now, ticks) = (schedule.update(now, detector.deadline(now)).unwrap(), ticks + 1);
-                detector.expect_tick(now);
+                detector.step(now, FailureDetectorInput::Sleeping { until: now });
             }
             assert!((155..=160).contains(&(now.0 / 1000 - heard_ms)), "{interval_ms} {heard_ms}: {now:?}");
             assert!(ticks <= 150 / interval_ms.min(50) + 3, "{interval_ms} {heard_ms}: {ticks} ticks");

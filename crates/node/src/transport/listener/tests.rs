@@ -43,7 +43,7 @@ impl PeerEventRecorder {
 }
 
 impl PeerMessageHandler for PeerEventRecorder {
-    fn heartbeat(&self, heartbeat: Heartbeat, _: HeartbeatDetails) {
+    fn heartbeat(&self, PeerHeartbeat { heartbeat, .. }: PeerHeartbeat) {
         self.record(format!("heartbeat {}", heartbeat.sequence));
     }
 
