@@ -283,7 +283,7 @@ pub fn view_crypto_cpu() -> f64 {
     let purpose = HpkeBinding::Release { cluster, image, user, id };
     let before = client_cpu_seconds();
     for _ in 0..ITERATIONS {
-        assert!(keys.signing.verify(&message, &signature));
+        assert!(identity::verify(&keys.signing, &message, &signature));
         assert!(identity::seal(&[3; 64], &keys.agreement, &purpose).is_some());
     }
     (client_cpu_seconds() - before) / f64::from(ITERATIONS) * 10_000.0

@@ -125,8 +125,7 @@ impl Scene {
 
     fn change_authority(&mut self) {
         let Ok(PastedCode::Join(code)) = self.code.parse() else { panic!("{}", self.code) };
-        self.code =
-            JoinCode { authority: CertificateFingerprint::from_certificate(&vec![0].into()), ..code }.to_string();
+        self.code = JoinCode { authority: CertificateFingerprint::from_certificate(&[0]), ..code }.to_string();
     }
 
     fn run_node(&mut self, line: &str) {

@@ -33,10 +33,6 @@ impl MonotonicTime {
         let earliest_micros = self.0 + 1;
         MonotonicTime(earliest_micros.next_multiple_of(period_micros))
     }
-
-    pub(crate) fn to_instant(self) -> Instant {
-        *ORIGIN + Duration::from_micros(self.0)
-    }
 }
 
 impl Add<Duration> for MonotonicTime {
@@ -61,6 +57,10 @@ static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
 /// Returns the current monotonic time.
 pub fn now() -> MonotonicTime {
     MonotonicTime(ORIGIN.elapsed().as_micros() as u64)
+}
+
+pub(crate) fn to_instant(time: MonotonicTime) -> Instant {
+    *ORIGIN + Duration::from_micros(time.0)
 }
 
 /// Returns this machine's wall-clock time in Unix milliseconds, which may be wrong.

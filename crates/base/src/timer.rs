@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use crate::time::{MonotonicTime, now};
+use crate::time::{MonotonicTime, now, to_instant};
 
 /// The system's timeouts are coarse if even the shortest one takes this long.
 const MIN_COARSE_RESOLUTION: Duration = Duration::from_millis(8);
@@ -41,7 +41,7 @@ impl Ticker {
 
 /// Sleeps until `time`. Sleeps for the same time end in the same wakeup.
 pub async fn sleep_until(time: MonotonicTime) {
-    tokio::time::sleep_until(time.to_instant().into()).await;
+    tokio::time::sleep_until(to_instant(time).into()).await;
 }
 
 /// Sleeps until within a millisecond or two of `time`, on any system. Does not yield if `time` has passed.

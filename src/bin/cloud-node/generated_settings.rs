@@ -5,7 +5,7 @@ use image_cloud_base::diagnostic;
 use image_cloud_base::terminal::one_line;
 use image_cloud_base::units::format::format_list;
 use image_cloud_client::node_runner::control_socket::{compare_build, with_suspension_warning};
-use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster, SettingsMerge, generated_config};
+use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster, SettingsMerge};
 use tokio::runtime;
 
 use crate::local_cluster::ClusterPathArguments;
@@ -40,7 +40,7 @@ pub fn warn_about_overrides(paths: &ClusterPathArguments) {
 /// Returns `None` unless the nodes read a generated file, and the command has another one.
 fn load_merge(paths: &ClusterPathArguments) -> Result<Option<SettingsMerge>, NodeRunnerError> {
     let own = SelectedCluster::load_file(paths.config.as_deref(), paths.data.as_deref())?;
-    let generated = generated_config(&own);
+    let generated = own.generated_config();
     if !generated.exists() || own.file.as_ref() == Some(&generated) {
         return Ok(None);
     }
@@ -58,6 +58,6 @@ fn runner_uses_generated_file(own: &SelectedCluster) -> Result<bool, NodeRunnerE
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
     let request = with_suspension_warning(&directory, compare_build(&directory, &program));
     let Some(runner) = runtime.block_on(request) else { return Ok(false) };
-    let generated = generated_config(own);
+    let generated = own.generated_config();
     Ok(runner.node_arguments.iter().any(|argument| *argument == generated))
 }

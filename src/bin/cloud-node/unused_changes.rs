@@ -8,7 +8,7 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::terminal::one_line;
 use image_cloud_base::units::format::format_list;
 use image_cloud_client::node_runner::control_socket::{compare_build, with_suspension_warning};
-use image_cloud_client::node_runner::{BuildComparison, SelectedCluster, generated_config};
+use image_cloud_client::node_runner::{BuildComparison, SelectedCluster};
 
 use crate::local_cluster::ClusterPathArguments;
 
@@ -31,7 +31,7 @@ pub async fn warn_about_runner(selected: &SelectedCluster, paths: &ClusterPathAr
 
     // A runner keeps the generated file, even if this command names another.
     let mut paths = paths.clone();
-    let generated = generated_config(selected);
+    let generated = selected.generated_config();
     if paths.config.is_some() && comparison.node_arguments.iter().any(|argument| *argument == generated) {
         paths.config = Some(generated);
     }

@@ -12,7 +12,7 @@ use rustls::crypto::hpke::{EncapsulatedSecret, Hpke, HpkePrivateKey, HpkePublicK
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroize;
 
-use super::user_keys::UserPrivateKeys;
+use super::user_keys::{UserPrivateKeys, agreement_public_key};
 use crate::id::{ClusterId, ImageId, RequestId, UserId};
 use crate::protocol::user::PublicKey;
 
@@ -102,17 +102,14 @@ pub struct ViewKey {
     pub name: String,
 }
 
-impl PublicKey {
-    /// Returns whether data can be sealed to this key. Weak keys are rejected, because anyone could compute the shared
-    /// secret.
-    pub fn is_valid_recipient(&self) -> bool {
-        let empty_info = [];
-        SUITE.setup_sealer(&empty_info, &HpkePublicKey(self.0.to_vec())).is_ok()
-    }
+/// Returns whether data can be sealed to `key`. Weak keys are rejected, because anyone could compute the shared secret.
+pub fn is_valid_recipient(key: &PublicKey) -> bool {
+    let empty_info = [];
+    SUITE.setup_sealer(&empty_info, &HpkePublicKey(key.0.to_vec())).is_ok()
 }
 
 /// Seals `plaintext` to the public key `recipient`. Returns `None` if the key is weak (see
-/// [`PublicKey::is_valid_recipient`]).
+/// [`is_valid_recipient`]).
 pub fn seal(plaintext: &[u8], recipient: &PublicKey, binding: &HpkeBinding) -> Option<Vec<u8>> {
     let recipient = HpkePublicKey(recipient.0.to_vec());
     let (encapsulated, ciphertext) =
@@ -148,7 +145,7 @@ impl Drop for ClusterKeyPair {
 impl ClusterKeyPair {
     pub fn new(cluster_key: &[u8; 32]) -> ClusterKeyPair {
         let secret = blake3::derive_key("image-cloud 2026 cluster reader v1", cluster_key);
-        ClusterKeyPair { secret, public: PublicKey::from_agreement_secret(&secret) }
+        ClusterKeyPair { secret, public: agreement_public_key(&secret) }
     }
 
     /// Returns the public key for sealing data to the cluster.
@@ -226,7 +223,7 @@ mod tests {
     #[test]
     fn weak_recipient_key_is_rejected() {
         assert_eq!(seal(b"key", &PublicKey([0; 32]), &RELEASE_BINDING), None);
-        assert!(!PublicKey([0; 32]).is_valid_recipient());
-        assert!(UserPrivateKeys::from_bytes(&[1; 64]).public().agreement.is_valid_recipient());
+        assert!(!is_valid_recipient(&PublicKey([0; 32])));
+        assert!(is_valid_recipient(&UserPrivateKeys::from_bytes(&[1; 64]).public().agreement));
     }
 }

@@ -11,7 +11,8 @@ mod tls_signing_key;
 mod user_keys;
 
 pub use blob_key::BlobKey;
-pub use hpke::{ClusterKeyPair, HpkeBinding, ViewKey, open, seal};
+pub use hpke::{ClusterKeyPair, HpkeBinding, ViewKey, is_valid_recipient, open, seal};
 pub use request_signing::{AUTH_SCHEME, AuthorizationHeader, AuthorizationHeaderError, SignedRequestFields};
 pub use share_link_secret::ShareLinkSecret;
-pub use user_keys::{Signature, UserPrivateKeys};
+pub use tls_signing_key::to_spki;
+pub use user_keys::{Signature, UserPrivateKeys, verify};

@@ -25,7 +25,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use thiserror::Error;
 
-use super::user_keys::{SIGNATURE_BYTES, Signature, UserPrivateKeys};
+use super::user_keys::{SIGNATURE_BYTES, Signature, UserPrivateKeys, verify};
 use crate::id::{ClusterId, RequestId, UserId, UserKeyId};
 use crate::protocol::user::{BodyHash, PublicKey, UnixMillis};
 
@@ -68,7 +68,7 @@ impl SignedRequestFields<'_> {
 
     /// Returns whether `signature` is valid for this request under the given public key.
     pub fn is_signed_by(&self, public_key: &PublicKey, signature: &Signature) -> bool {
-        !self.path.contains('\n') && public_key.verify(&self.canonical_message(), signature)
+        !self.path.contains('\n') && verify(public_key, &self.canonical_message(), signature)
     }
 }
 

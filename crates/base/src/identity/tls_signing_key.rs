@@ -40,14 +40,12 @@ impl UserPrivateKeys {
     /// Returns the TLS identity for this user: the raw public key and its signer.
     pub fn to_certified_key(&self) -> Arc<CertifiedKey> {
         // rustls takes a raw public key in place of the only certificate of a chain.
-        let raw_public_key = CertificateDer::from(self.public().signing.to_spki().to_vec());
+        let raw_public_key = CertificateDer::from(to_spki(&self.public().signing).to_vec());
         Arc::new(CertifiedKey::new(vec![raw_public_key], Arc::new(UserTlsSigningKey(self.clone()))))
     }
 }
 
-impl PublicKey {
-    /// Encodes this signing key as a DER `SubjectPublicKeyInfo`, as sent in TLS.
-    pub fn to_spki(&self) -> SubjectPublicKeyInfoDer<'static> {
-        public_key_to_spki(&alg_id::ED25519, self.0)
-    }
+/// Encodes a signing key as a DER `SubjectPublicKeyInfo`, as sent in TLS.
+pub fn to_spki(key: &PublicKey) -> SubjectPublicKeyInfoDer<'static> {
+    public_key_to_spki(&alg_id::ED25519, key.0)
 }

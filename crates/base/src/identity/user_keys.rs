@@ -53,7 +53,7 @@ impl UserPrivateKeys {
     pub fn public(&self) -> UserPublicKeys {
         let mut signing = [0; 32];
         signing.copy_from_slice(self.signing_key_pair().public_key().as_ref());
-        UserPublicKeys { signing: PublicKey(signing), agreement: PublicKey::from_agreement_secret(&self.agreement) }
+        UserPublicKeys { signing: PublicKey(signing), agreement: agreement_public_key(&self.agreement) }
     }
 
     pub fn sign(&self, message: &[u8]) -> Signature {
@@ -70,18 +70,16 @@ impl UserPrivateKeys {
     }
 }
 
-impl PublicKey {
-    /// Derives the public key from an X25519 private key.
-    pub(super) fn from_agreement_secret(secret: &[u8; 32]) -> PublicKey {
-        let secret = PrivateKey::from_private_key(&X25519, secret).expect("any 32 bytes are a valid X25519 key");
-        let public = secret.compute_public_key().expect("X25519 public key derivation cannot fail");
-        PublicKey(public.as_ref().try_into().expect("X25519 public key is 32 bytes"))
-    }
+/// Derives the public key from an X25519 private key.
+pub(super) fn agreement_public_key(secret: &[u8; 32]) -> PublicKey {
+    let secret = PrivateKey::from_private_key(&X25519, secret).expect("any 32 bytes are a valid X25519 key");
+    let public = secret.compute_public_key().expect("X25519 public key derivation cannot fail");
+    PublicKey(public.as_ref().try_into().expect("X25519 public key is 32 bytes"))
+}
 
-    /// Returns whether `signature` is a valid signature of `message` under this key.
-    pub fn verify(&self, message: &[u8], signature: &Signature) -> bool {
-        UnparsedPublicKey::new(&ED25519, &self.0).verify(message, signature).is_ok()
-    }
+/// Returns whether `signature` is a valid signature of `message` under `key`.
+pub fn verify(key: &PublicKey, message: &[u8], signature: &Signature) -> bool {
+    UnparsedPublicKey::new(&ED25519, &key.0).verify(message, signature).is_ok()
 }
 
 #[cfg(test)]
@@ -92,15 +90,15 @@ mod tests {
     fn signature_is_bound_to_message_and_key() {
         let (alice, bob) = (UserPrivateKeys::from_bytes(&[1; 64]), UserPrivateKeys::from_bytes(&[2; 64]));
         let signature = alice.sign(b"message");
-        assert!(alice.public().signing.verify(b"message", &signature));
-        assert!(!alice.public().signing.verify(b"massage", &signature));
-        assert!(!bob.public().signing.verify(b"message", &signature));
+        assert!(verify(&alice.public().signing, b"message", &signature));
+        assert!(!verify(&alice.public().signing, b"massage", &signature));
+        assert!(!verify(&bob.public().signing, b"message", &signature));
         for byte in 0..SIGNATURE_BYTES {
             let mut tampered = signature;
             tampered[byte] ^= 1;
-            assert!(!alice.public().signing.verify(b"message", &tampered), "byte {byte}");
+            assert!(!verify(&alice.public().signing, b"message", &tampered), "byte {byte}");
         }
-        assert!(!PublicKey([0; 32]).verify(b"message", &[0; 64]), "weak key should not verify any signature");
+        assert!(!verify(&PublicKey([0; 32]), b"message", &[0; 64]), "weak key should not verify any signature");
     }
 
     #[test]

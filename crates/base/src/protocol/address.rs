@@ -5,7 +5,6 @@ use core::net::{Ipv4Addr, SocketAddr, SocketAddrV4, SocketAddrV6};
 use std::fmt;
 use std::str::FromStr;
 
-use rustls::pki_types::DnsName;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use thiserror::Error;
 
@@ -96,13 +95,24 @@ impl FromStr for HostAndPort {
 
         let invalid = || ParseAddressError(text.to_owned());
         let (name, port) = text.rsplit_once(':').ok_or_else(invalid)?;
-        // Accept only names that are valid in a certificate. A trailing dot is meaningful only to resolvers.
-        if DnsName::try_from(name).is_err() || name.ends_with('.') {
+        if !is_hostname(name) {
             return Err(invalid());
         }
         let port = port.parse().map_err(|_| invalid())?;
         Ok(HostAndPort::Name(name.to_ascii_lowercase(), port))
     }
+}
+
+/// Whether `name` is valid in a certificate. That excludes a trailing dot, which is meaningful only to resolvers.
+fn is_hostname(name: &str) -> bool {
+    let last_label = name.rsplit('.').next().unwrap_or_default();
+    let resembles_ip = last_label.bytes().all(|byte| byte.is_ascii_digit());
+    name.len() <= 253 && name.split('.').all(is_hostname_label) && !resembles_ip
+}
+
+fn is_hostname_label(label: &str) -> bool {
+    let has_valid_characters = label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+    (1..=63).contains(&label.len()) && has_valid_characters && !label.starts_with('-') && !label.ends_with('-')
 }
 
 /// The binary representation. The first two variants encode exactly like [`SocketAddr`], for compatibility with logs
@@ -163,6 +173,21 @@ mod tests {
             if let Ok(ip) = text.parse::<SocketAddr>() {
                 assert_eq!(encode(&ip).unwrap(), bytes, "{text}");
             }
+        }
+    }
+
+    #[test]
+    fn hostnames_are_the_names_that_tls_accepts() {
+        let long_labels = ["a".repeat(59), "a".repeat(63), "1".repeat(64), format!("{}.", "a".repeat(63)).repeat(3)];
+        let parts: Vec<String> =
+            ["", "a", "Z", "1", "-", "_", ".", "é"].map(String::from).into_iter().chain(long_labels).collect();
+        let mut names = vec![String::new()];
+        for _ in 0..4 {
+            names = names.iter().flat_map(|name| parts.iter().map(move |part| format!("{name}{part}"))).collect();
+        }
+        for name in names {
+            let is_valid = rustls::pki_types::DnsName::try_from(name.as_str()).is_ok() && !name.ends_with('.');
+            assert_eq!(is_hostname(&name), is_valid, "{name}");
         }
     }
 

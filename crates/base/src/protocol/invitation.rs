@@ -6,7 +6,6 @@ use std::str::FromStr;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -39,7 +38,8 @@ pub struct InvitationCode {
 pub struct CertificateFingerprint([u8; 16]);
 
 impl CertificateFingerprint {
-    pub fn from_certificate(certificate: &CertificateDer<'_>) -> CertificateFingerprint {
+    /// `certificate` is in DER encoding.
+    pub fn from_certificate(certificate: &[u8]) -> CertificateFingerprint {
         let hash = blake3::hash(certificate);
         CertificateFingerprint(*hash.as_bytes().first_chunk().expect("hash is 32 bytes"))
     }
@@ -105,7 +105,7 @@ mod tests {
             name: "bob".to_owned(),
             secret: [251; SECRET_BYTES],
             until: UnixMillis(1_790_000_000_000),
-            authority: CertificateFingerprint::from_certificate(&CertificateDer::from(vec![7; 400])),
+            authority: CertificateFingerprint::from_certificate(&[7; 400]),
             nodes: (8001..=8003).map(|port| format!("192.168.1.10:{port}").parse().unwrap()).collect(),
         }
     }

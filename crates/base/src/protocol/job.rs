@@ -4,7 +4,6 @@
 //! the client should upload the image. Despite its name, [`EncryptionRequest`] announces both kinds of job: *sealing*
 //! (encrypting) and labeling.
 
-use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -13,15 +12,18 @@ use crate::protocol::load::JobWork;
 use crate::protocol::status::{ElectedCoordinator, NodeState};
 
 /// The operation to perform on an image.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-#[value(rename_all = "snake_case")]
 #[schema(as = Operation)]
 pub enum ImageJobKind {
     /// Encrypt the original and embed it in an Access Denied image.
     Seal,
     /// Embed user names and a quota in the image's least significant bits.
     Label,
+}
+
+impl ImageJobKind {
+    pub const ALL: &[ImageJobKind] = &[ImageJobKind::Seal, ImageJobKind::Label];
 }
 
 impl std::fmt::Display for ImageJobKind {
@@ -190,4 +192,17 @@ pub mod route {
     pub const REPEATED: &str = "x-repeated";
     /// Response header of the status: the node's wall-clock time, in Unix milliseconds.
     pub const UNIX_MS: &str = "x-unix-ms";
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use utoipa::PartialSchema;
+
+    use super::*;
+
+    #[test]
+    fn all_job_kinds_are_listed() {
+        assert_eq!(json!(ImageJobKind::ALL), json!(ImageJobKind::schema())["enum"]);
+    }
 }

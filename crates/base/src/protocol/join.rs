@@ -160,8 +160,6 @@ pub struct JoinResponse {
 
 #[cfg(test)]
 mod tests {
-    use rustls::pki_types::CertificateDer;
-
     use super::*;
 
     #[test]
@@ -169,7 +167,7 @@ mod tests {
         let code = JoinCode {
             secret: [251; SECRET_BYTES],
             until: UnixMillis(1_790_000_000_000),
-            authority: CertificateFingerprint::from_certificate(&CertificateDer::from(vec![7; 400])),
+            authority: CertificateFingerprint::from_certificate(&[7; 400]),
             nodes: vec!["192.168.1.10:8001".parse().unwrap()],
         };
         let text = code.to_string();

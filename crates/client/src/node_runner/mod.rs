@@ -17,6 +17,7 @@
 mod address_holder;
 mod builds;
 mod caddyfile;
+mod cluster_size;
 mod combined_log;
 pub mod control_socket;
 mod free_ports;
@@ -36,13 +37,14 @@ pub use self::combined_log::{CombinedNodeLog, RotatingLogFile};
 pub use address_holder::is_listening;
 pub use builds::BuildComparison;
 pub use caddyfile::{CaddyfileUpdate, caddyfile_path, update_caddyfile};
+pub use cluster_size::{discard_unused_config, select_with_size};
 pub use free_ports::{find_free_addresses, find_free_addresses_with_offset};
 pub use link_address::LinkAddress;
 pub use merge_settings::SettingsMerge;
 pub use move_ports::{MovePortsError, MovedCluster, move_ports};
 pub(crate) use node_data::has_formed_cluster;
 pub use processes::{NodeProcesses, StdinHandles};
-pub use select_cluster::{SelectedCluster, discard_unused_config, generated_config};
+pub use select_cluster::SelectedCluster;
 pub use supervisor::{NodeRunner, NodeRunnerConfig, ProgressSender};
 
 use image_cloud_base::config::ConfigError;

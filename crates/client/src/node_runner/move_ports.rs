@@ -16,7 +16,6 @@ use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::fs::copy_permissions;
 
 use super::free_ports::find_free_block;
-use super::generated_config;
 use super::{NodeRunnerError, SelectedCluster, discard_unused_config};
 
 #[derive(Debug, thiserror::Error)]
@@ -83,7 +82,7 @@ pub fn move_ports(explicit_path: Option<&Path>, data: Option<&Path>) -> Result<M
     discard_unused_config(&selected)?;
 
     let main_file = config_path(explicit_path);
-    let generated_file = generated_config(&selected);
+    let generated_file = selected.generated_config();
     let mut files = vec![main_file];
     let mut nodes = selected.config.nodes;
     if generated_file.exists() {
@@ -156,7 +155,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let (own, data) = (root.path().join("own.toml"), root.path().join("data"));
         fs::write(&own, "").unwrap();
-        let generated = SelectedCluster::with_nodes(Some(&own), Some(&data), 5).unwrap().file.unwrap();
+        let generated = crate::node_runner::select_with_size(Some(&own), Some(&data), 5).unwrap().file.unwrap();
         File::options().write(true).open(&generated).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
         fs::create_dir_all(data.join("node-1/raft")).unwrap();
         fs::write(&own, "jobs.workers = 7").unwrap();

@@ -1,20 +1,14 @@
 //! Selects the cluster for a command: the configured one, or one that `cloud-node up -n`, `create` or `join` set up here.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use image_cloud_base::config::{ClusterConfig, JoinedNode};
-use image_cloud_base::fs::create_directory;
 
-use super::node_data::{has_formed_cluster, is_data_locked};
-use super::{NodeRunnerError, SettingsMerge};
+use super::NodeRunnerError;
 use crate::NodeAddress;
 
 /// The runner's subdirectory of the data directory.
 const RUN_DIRECTORY: &str = "run";
-
-/// The configuration file that [`SelectedCluster::with_nodes`] generates in the runner's directory.
-const GENERATED_CONFIG_FILE: &str = "cluster.toml";
 
 #[derive(Clone, Debug)]
 pub struct SelectedCluster {
@@ -24,11 +18,11 @@ pub struct SelectedCluster {
 }
 
 impl SelectedCluster {
-    /// Loads the configuration at `config_path`. If it is `None`, prefers a cluster created by
-    /// [`with_nodes`](Self::with_nodes) that has run, and falls back to the default configuration.
+    /// Loads the configuration at `config_path`. If it is `None`, prefers a cluster from `cloud-node up -n` that has
+    /// run, and falls back to the default configuration.
     pub fn load(config_path: Option<&Path>, data: Option<&Path>) -> Result<SelectedCluster, NodeRunnerError> {
         let selected = Self::load_file(config_path, data)?;
-        let generated_file = generated_config(&selected);
+        let generated_file = selected.generated_config();
         if config_path.is_none() && generated_file.exists() && selected.has_run()? {
             Self::load_file(Some(&generated_file), data)
         } else {
@@ -47,50 +41,6 @@ impl SelectedCluster {
         Ok(SelectedCluster { config, file: file.map(Path::to_owned) })
     }
 
-    /// Selects a local cluster of `count` nodes: either a new one, or the first `count` nodes of the existing one.
-    /// Cluster-wide settings are preserved.
-    ///
-    /// # Errors
-    /// Fails on an I/O error, or if the existing cluster has fewer than `count` nodes.
-    pub fn with_nodes(
-        config_path: Option<&Path>,
-        data: Option<&Path>,
-        count: u16,
-    ) -> Result<SelectedCluster, NodeRunnerError> {
-        let mut selected = SelectedCluster::load(config_path, data)?;
-        let configured_count = selected.config.nodes.len();
-        let requested_count = usize::from(count);
-
-        let config = &selected.config;
-        let is_running = config.nodes.iter().any(|node| is_data_locked(config, node.id));
-        if has_formed_cluster(config) || is_running {
-            // An existing cluster can start some of its nodes, but cannot grow this way.
-            if requested_count > configured_count {
-                return Err(NodeRunnerError::FewerNodes { data: selected.config.data, known: configured_count });
-            }
-        } else if requested_count != configured_count {
-            // A new cluster gets a configuration of the requested size.
-            selected = Self::generate(&selected.directory(), config_path, count)?;
-            if let Some(data) = data {
-                selected.config.data = data.to_owned();
-            }
-        }
-        selected.config.nodes.truncate(requested_count);
-        Ok(selected)
-    }
-
-    /// Writes a configuration of `count` nodes into `directory`, with the other settings of `template`, and loads it.
-    /// Unlike `load_file`, skips [`JoinedNode::apply`], which would replace those nodes with the one joined node.
-    fn generate(directory: &Path, template: Option<&Path>, count: u16) -> Result<SelectedCluster, NodeRunnerError> {
-        let text = ClusterConfig::text_with_nodes(template, count)?;
-        let file = directory.join(GENERATED_CONFIG_FILE);
-        let file_error = |source| NodeRunnerError::File { path: file.clone(), source };
-        create_directory(directory).map_err(file_error)?;
-        fs::write(&file, text).map_err(file_error)?;
-        SettingsMerge::load(template, &file)?.save_record()?;
-        Ok(SelectedCluster { config: ClusterConfig::load(Some(&file))?, file: Some(file) })
-    }
-
     /// Returns the addresses of all known nodes. A node that has joined a cluster also knows those on other computers.
     ///
     /// # Errors
@@ -107,63 +57,15 @@ impl SelectedCluster {
         self.config.data.join(RUN_DIRECTORY)
     }
 
+    /// The path at which `cloud-node up -n` writes its configuration.
+    pub fn generated_config(&self) -> PathBuf {
+        self.directory().join("cluster.toml")
+    }
+
     /// Whether any node may have a Raft log. A node's directory alone can be the remains of a failed start.
-    fn has_run(&self) -> Result<bool, NodeRunnerError> {
+    pub fn has_run(&self) -> Result<bool, NodeRunnerError> {
         let io_error = |source| NodeRunnerError::File { path: self.config.data.clone(), source };
         let directories = self.config.node_directories().map_err(io_error)?;
         Ok(directories.values().any(|directory| directory.join("raft").try_exists().unwrap_or(true)))
-    }
-}
-
-/// Returns the path at which `cloud-node up -n` writes its configuration.
-pub fn generated_config(selected: &SelectedCluster) -> PathBuf {
-    selected.directory().join(GENERATED_CONFIG_FILE)
-}
-
-/// Deletes the generated configuration if no node has run. It would otherwise override the configuration of the next
-/// cluster in this data directory.
-///
-/// # Errors
-/// Fails on an I/O error.
-pub fn discard_unused_config(selected: &SelectedCluster) -> Result<(), NodeRunnerError> {
-    let path = generated_config(selected);
-    if !path.exists() || selected.has_run()? {
-        return Ok(());
-    }
-    fs::remove_file(&path).map_err(|source| NodeRunnerError::File { path, source })
-}
-
-#[cfg(test)]
-mod tests {
-    use image_cloud_base::id::NodeId;
-
-    use super::*;
-
-    #[test]
-    fn generated_cluster_size_persists_once_it_has_data() {
-        let root = tempfile::tempdir().unwrap();
-        let data = root.path().join("data");
-        let node_count = |selected: Result<SelectedCluster, NodeRunnerError>| selected.unwrap().config.nodes.len();
-        let load = || SelectedCluster::load(None, Some(&data));
-        let with_nodes = |count| SelectedCluster::with_nodes(None, Some(&data), count);
-        assert_eq!(node_count(load()), 3, "the default configuration has three nodes");
-        assert_eq!((node_count(with_nodes(5)), node_count(load())), (5, 3), "the new cluster has no data yet");
-        fs::create_dir_all(data.join("node-1/raft")).unwrap();
-        assert_eq!((node_count(with_nodes(7)), node_count(with_nodes(5))), (7, 5), "node 1 only waited for its peers");
-        fs::write(data.join("node-1/raft.begun"), "").unwrap();
-        assert_eq!((node_count(load()), node_count(with_nodes(5)), node_count(with_nodes(3))), (5, 5, 3));
-        let selected = load().unwrap();
-        assert_eq!(selected.config.node(NodeId(5)).unwrap().http.to_string(), "127.0.0.1:8005");
-        assert!(with_nodes(6).unwrap_err().to_string().contains("5 nodes"));
-    }
-
-    #[test]
-    fn explicit_config_overrides_generated_config() {
-        let root = tempfile::tempdir().unwrap();
-        let (data, config_path) = (root.path().join("data"), root.path().join("second.toml"));
-        fs::write(&config_path, "[[nodes]]\nid = 7\nhttp = \"127.0.0.1:9999\"\n").unwrap();
-        SelectedCluster::with_nodes(None, Some(&data), 5).unwrap();
-        fs::create_dir_all(data.join("node-1/raft")).unwrap();
-        assert_eq!(SelectedCluster::load(Some(&config_path), Some(&data)).unwrap().config.nodes[0].id, NodeId(7));
     }
 }

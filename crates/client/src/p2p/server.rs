@@ -20,6 +20,7 @@ use actix_web::{App, HttpRequest, HttpResponse, HttpServer, web};
 use bytes::Bytes;
 use futures::{Stream, stream};
 use image_cloud_base::id::{ImageId, NodeId};
+use image_cloud_base::identity::to_spki;
 use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::protocol::inbox::{
     InboxItem, InboxItemKind, InboxItemState, InboxRequest, MAX_PRESENCE_ADDRESSES, PRESENCE_TTL_MS, UserPresence,
@@ -260,7 +261,7 @@ fn authorize_offer(peer_key: &PeerPublicKey, owner: &UserSession, item: &InboxIt
     let recipient = item.to.as_ref()?;
     let InboxItemKind::Offer { bytes, .. } = item.matter else { return None };
     let is_open = matches!(item.state, InboxItemState::Open | InboxItemState::Fetched);
-    let is_recipient = !recipient.is_expelled && recipient.keys.signing.to_spki().as_ref() == peer_key.0;
+    let is_recipient = !recipient.is_expelled && to_spki(&recipient.keys.signing).as_ref() == peer_key.0;
     let is_from_owner = item.from.id == owner.identity.user();
     if is_open && is_recipient && is_from_owner { Some((item.image, bytes)) } else { None }
 }

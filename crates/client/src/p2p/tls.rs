@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use image_cloud_base::identity::UserPrivateKeys;
+use image_cloud_base::identity::{UserPrivateKeys, to_spki};
 use image_cloud_base::protocol::user::PublicKey;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{AlwaysResolvesClientRawPublicKeys, Resumption};
@@ -55,7 +55,7 @@ struct RawKeyVerifier {
 impl RawKeyVerifier {
     fn check_key(&self, presented: &CertificateDer<'_>) -> Result<(), Error> {
         match &self.expected_key {
-            Some(expected_key) if expected_key.to_spki().as_ref() != presented.as_ref() => {
+            Some(expected_key) if to_spki(expected_key).as_ref() != presented.as_ref() => {
                 Err(Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure))
             }
             _ => Ok(()),

@@ -24,7 +24,6 @@ fn check_names<T: ValueEnum + Serialize>(released: &[&str]) {
 
 #[test]
 fn flags_and_json_use_the_released_names() {
-    check_names::<ImageJobKind>(&["seal", "label"]);
     check_names::<OperationMix>(&["seal", "label", "mix", "share"]);
     check_names::<PlacementPolicy>(&["load", "round-robin", "single"]);
     check_names::<ElectionStrategyName>(&["bully", "raft"]);
@@ -36,8 +35,7 @@ fn recorded_names_round_trip() {
     for &policy in variants::all::<PlacementPolicy>() {
         assert_eq!(variants::parse(policy.as_str()), Some(policy));
     }
-    for &kind in variants::all::<ImageJobKind>() {
-        assert_eq!(variants::parse(&kind.to_string()), Some(kind));
+    for &kind in ImageJobKind::ALL {
         assert_eq!(LoadRequestKind::from(kind).name(), kind.to_string());
     }
     for &kind in variants::all::<LoadRequestKind>() {

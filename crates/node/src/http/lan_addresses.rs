@@ -53,7 +53,6 @@ mod tests {
     use actix_web::test::TestRequest;
     use image_cloud_base::config::secrets::AdminToken;
     use image_cloud_base::protocol::invitation::CertificateFingerprint;
-    use rustls::pki_types::CertificateDer;
 
     use super::*;
     use crate::services::AdminTokenStore;
@@ -64,7 +63,7 @@ mod tests {
         let url_for = |lan_addresses: Vec<IpAddr>, url: &str| {
             let token =
                 Arc::new(AdminTokenStore::open(PathBuf::new(), PathBuf::new(), AdminToken::generate().unwrap()));
-            let ca_fingerprint = CertificateFingerprint::from_certificate(&CertificateDer::from(vec![7]));
+            let ca_fingerprint = CertificateFingerprint::from_certificate(&[7]);
             let (cluster, token_file) = (String::new(), String::new());
             let access = HttpAccessPolicy {
                 cluster,

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use actix_web::dev::ServiceRequest;
 use actix_web::http::StatusCode;
-use image_cloud_base::cli::variants;
 use image_cloud_base::protocol::job::ImageJobKind;
 use image_cloud_base::protocol::{job, kv, sharing_api};
 use prometheus::core::Collector;
@@ -34,7 +33,7 @@ impl RequestMetricLabel {
         if path == sharing_api::route::RIGHTS {
             return Some(RequestMetricLabel::Rights);
         }
-        let is_job = variants::all::<ImageJobKind>().iter().any(|kind| path == job_path(*kind));
+        let is_job = ImageJobKind::ALL.iter().any(|kind| path == job_path(*kind));
         is_job.then_some(RequestMetricLabel::Image)
     }
 }

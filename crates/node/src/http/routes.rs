@@ -9,7 +9,6 @@ use actix_web::http::Method;
 use actix_web::http::header::Allow;
 use actix_web::middleware::from_fn;
 use actix_web::{FromRequest, Handler, HttpRequest, Resource, Responder, Route, web};
-use image_cloud_base::cli::variants;
 use image_cloud_base::protocol::job::ImageJobKind;
 use image_cloud_base::protocol::kv::route::KV;
 use utoipa::openapi::HttpMethod;
@@ -36,7 +35,7 @@ pub fn all() -> Vec<ApiRoute> {
     // expression match.
     let mut routes =
         vec![user_or_admin(endpoint::<announcements::__path_announcements, _, _>(announcements::announcements))];
-    for kind in variants::all::<ImageJobKind>() {
+    for kind in ImageJobKind::ALL {
         routes.push(user_or_admin(job_endpoint(*kind)));
     }
     routes.extend([

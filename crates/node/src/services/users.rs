@@ -287,7 +287,7 @@ impl RightsService {
 
 /// Rejects an unusable key agreement key. Its user would consume views without ever receiving an image key.
 fn check_keys(keys: &UserPublicKeys) -> Result<(), ProblemDetails> {
-    if keys.agreement.is_valid_recipient() {
+    if identity::is_valid_recipient(&keys.agreement) {
         return Ok(());
     }
     Err(ProblemDetails::new(

@@ -16,7 +16,7 @@ use image_cloud_base::exit_code;
 use image_cloud_base::id::NodeId;
 use image_cloud_base::terminal::one_line;
 use image_cloud_client::node_runner::control_socket::RunnerControlRequest;
-use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster, discard_unused_config};
+use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster, discard_unused_config, select_with_size};
 use image_cloud_client::selection::record_start;
 use image_cloud_node::daemon::lan_addresses;
 use tokio::runtime;
@@ -86,7 +86,7 @@ pub fn up(arguments: &StartNodesArguments) -> Result<u8, NodeRunnerError> {
         }
     };
     let selected = match count {
-        Some(count) => SelectedCluster::with_nodes(paths.config.as_deref(), paths.data.as_deref(), *count)?,
+        Some(count) => select_with_size(paths.config.as_deref(), paths.data.as_deref(), *count)?,
         None => paths.select_cluster()?,
     };
 

@@ -1,7 +1,7 @@
 use std::time::UNIX_EPOCH;
 
 use super::*;
-use crate::node_runner::{SelectedCluster, move_ports};
+use crate::node_runner::{move_ports, select_with_size};
 
 /// An own file, and the file that `up -n` has generated from it.
 struct Files {
@@ -15,7 +15,7 @@ impl Files {
         let root = tempfile::tempdir().unwrap();
         let own = root.path().join("own.toml");
         fs::write(&own, own_text).unwrap();
-        let generated = SelectedCluster::with_nodes(Some(&own), Some(root.path()), count).unwrap().file.unwrap();
+        let generated = select_with_size(Some(&own), Some(root.path()), count).unwrap().file.unwrap();
         fs::create_dir_all(root.path().join("node-1/raft")).unwrap();
         Files { root, own, generated }
     }
