@@ -12,14 +12,14 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use image_cloud_base::id::{NodeId, UserId};
-use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
-use image_cloud_base::protocol::share_links::{
-    CreateShareLinkRequest, CreateShareLinkResponse, MAX_IMAGES_PER_LINK, ShareLinkImage, route,
-};
-use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::{now, unix_millis};
 use image_cloud_client::{ClientSettings, Cluster};
+use image_cloud_protocol::blobs::{BlobRef, FileHash};
+use image_cloud_protocol::id::{NodeId, UserId};
+use image_cloud_protocol::share_links::{
+    CreateShareLinkRequest, CreateShareLinkResponse, MAX_IMAGES_PER_LINK, ShareLinkImage, route,
+};
+use image_cloud_protocol::user::UnixMillis;
 use support::{
     arg_or, cpu_seconds, describe_machine, format_verdict, memory_mib, print_help_if_requested, quantile,
     run_closed_loop,

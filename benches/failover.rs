@@ -22,14 +22,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use image_cloud_base::id::{NodeId, RequestId};
 use image_cloud_base::platform::fs::write_all_at;
-use image_cloud_base::protocol::event::NodeEventKind;
-use image_cloud_base::protocol::job::{SealedImageEncoding, route};
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeStatus};
-use image_cloud_base::time::{MonotonicTime, now, unix_millis};
+use image_cloud_base::time::{now, unix_millis};
 use image_cloud_client::{ClientSettings, Cluster, Job, JobSpec, NodeAddress};
 use image_cloud_demo::load::input_images;
+use image_cloud_protocol::event::NodeEventKind;
+use image_cloud_protocol::id::{NodeId, RequestId};
+use image_cloud_protocol::job::{SealedImageEncoding, route};
+use image_cloud_protocol::status::{ElectedCoordinator, NodeStatus};
+use image_cloud_protocol::time::MonotonicTime;
 use testkit::signals::Signal;
 use testkit::{TestCluster, wait_for};
 

@@ -15,10 +15,10 @@ use std::io::Cursor;
 use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use image::imageops::{FilterType, resize};
 use image::{DynamicImage, ImageFormat, Rgb, RgbImage};
-use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
 use image_cloud_base::time::now;
 use image_cloud_image::lsb::extract_bits;
 use image_cloud_image::*;
+use image_cloud_protocol::job::{ImageLabel, SealedImageEncoding};
 
 use support::{print_help_if_requested, quantile};
 

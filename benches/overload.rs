@@ -25,9 +25,10 @@ use std::time::Duration;
 
 use image_cloud_base::config::LimitsConfig;
 use image_cloud_base::platform::process::raise_open_file_limit;
-use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::kv::{KvListResponse, route as kv};
-use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::time::now;
+use image_cloud_protocol::job::route;
+use image_cloud_protocol::kv::{KvListResponse, route as kv};
+use image_cloud_protocol::time::MonotonicTime;
 use testkit::{TestCluster, test_png, wait_for};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

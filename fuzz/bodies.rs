@@ -3,15 +3,15 @@
 
 use std::collections::BTreeSet;
 
-use image_cloud_base::id::{ClusterId, RequestId};
 use image_cloud_base::identity::{AuthorizationHeader, SignedRequestFields, UserPrivateKeys};
-use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
-use image_cloud_base::protocol::peer_frame::PeerWireFrame;
 use image_cloud_image::{
     BufferPool, ClusterKey, DataKey, ImageError, ImageKeyWrap, ImageSizeLimits, KeyRing, PublicSealHeader,
     SealedImageHeader,
 };
+use image_cloud_protocol::codec;
+use image_cloud_protocol::id::{ClusterId, RequestId};
+use image_cloud_protocol::job::{ImageLabel, SealedImageEncoding};
+use image_cloud_protocol::peer_frame::PeerWireFrame;
 
 /// The cluster key used throughout the corpus.
 pub fn cluster_key() -> ClusterKey {

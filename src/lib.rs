@@ -94,33 +94,32 @@ mod signature_types;
 pub use signature_types::*;
 
 // Cluster access and jobs.
-pub use image_cloud_base::id::{NodeId, RequestId};
-pub use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
-pub use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
-pub use image_cloud_base::protocol::user::UnixMillis;
 pub use image_cloud_client::api::new_request_id;
 pub use image_cloud_client::jobs::PlacementPolicy;
 pub use image_cloud_client::{
     ClientCredentials, ClientError, ClientSettings, Cluster, Job, JobError, JobOutput, JobSpec, JobTimes, LinkStatus,
     NodeAddress, NodeRequestError, SimulatedFailureTarget,
 };
+pub use image_cloud_protocol::id::{NodeId, RequestId};
+pub use image_cloud_protocol::job::{ImageLabel, SealedImageEncoding};
+pub use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
+pub use image_cloud_protocol::user::UnixMillis;
 
 // The key-value store.
-pub use image_cloud_base::protocol::kv::{
+pub use image_cloud_client::{KvWatchStream, ReadConsistency, VersionedValue};
+pub use image_cloud_protocol::kv::{
     KvAtomicBatch, KvBatchOperation, KvBulkItemResult, KvBulkRequestItem, KvWriteResponse,
 };
-pub use image_cloud_base::protocol::ledger::KvOperationResult;
-pub use image_cloud_client::{KvWatchStream, ReadConsistency, VersionedValue};
+pub use image_cloud_protocol::ledger::KvOperationResult;
 
 // Monitoring.
-pub use image_cloud_base::id::Term;
-pub use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus};
 pub use image_cloud_client::NodeStatusResult;
 pub use image_cloud_client::observe::{ClusterObserver, ClusterOverview, ClusterPollResult};
+pub use image_cloud_protocol::id::Term;
+pub use image_cloud_protocol::status::{ElectedCoordinator, NodeState, NodeStatus};
 
 // Sharing.
 pub use image_cloud_base::config::secrets::{Passphrase, SecretsError};
-pub use image_cloud_base::id::{ImageId, UserId};
 pub use image_cloud_client::connect::ConnectError;
 pub use image_cloud_client::keystore::{KeyStore, PassphrasePrompt, ViewLeaseError};
 pub use image_cloud_client::p2p::{DownloadProgressFn, IncomingOffer, P2pHttpClients, P2pTransferError, fetch};
@@ -133,6 +132,7 @@ pub use image_cloud_client::sharing::{
     ShareLinkOptions, ShareOptions, ShareOutcome, ShareRequest, ShareWarning, SharedImage, SharedLink, SharingError,
     UserSession, register,
 };
+pub use image_cloud_protocol::id::{ImageId, UserId};
 
 // Local image processing.
 pub use image_cloud_image::{

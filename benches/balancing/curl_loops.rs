@@ -6,8 +6,9 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
-use image_cloud_base::protocol::job::route;
-use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::time::now;
+use image_cloud_protocol::job::route;
+use image_cloud_protocol::time::MonotonicTime;
 use testkit::namespaces::{NODES, address};
 
 use crate::support::Call;

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use image_cloud_base::protocol::job::SealedImageEncoding;
 use image_cloud_base::time::now;
 use image_cloud_client::jobs::JobSpec;
+use image_cloud_protocol::job::SealedImageEncoding;
 use testkit::signals::Signal;
 use testkit::{TestCluster, WAIT_TIMEOUT};
 use tokio::time::{sleep, timeout};

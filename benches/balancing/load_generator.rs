@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding, route};
 use image_cloud_client::jobs::{Job, JobSpec};
 use image_cloud_client::{ClientSettings, Cluster};
 use image_cloud_demo::load::input_images;
+use image_cloud_protocol::id::RequestId;
+use image_cloud_protocol::job::{ImageLabel, SealedImageEncoding, route};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};

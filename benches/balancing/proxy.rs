@@ -4,8 +4,8 @@ use std::fs;
 use std::net::SocketAddr;
 use std::process::{Child, Command};
 
-use image_cloud_base::protocol::job::route;
 use image_cloud_client::node_runner::find_free_addresses;
+use image_cloud_protocol::job::route;
 use testkit::{TestCluster, wait_for};
 
 use crate::scenarios::NodeCapacity;

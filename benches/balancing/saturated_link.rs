@@ -6,8 +6,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use image_cloud_base::protocol::job::SealedImageEncoding;
 use image_cloud_client::jobs::JobSpec;
+use image_cloud_protocol::job::SealedImageEncoding;
 use testkit::namespaces::{self, NODES, NetworkNamespaceCluster};
 
 use crate::curl_loops::CurlLoops;

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures::future::join_all;
-use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation};
 use image_cloud_base::time::now;
 use image_cloud_client::Cluster;
+use image_cloud_protocol::kv::{KvAtomicBatch, KvBatchOperation};
 use testkit::namespaces::{self, NODES, NetworkNamespaceCluster, address, command_on};
 use testkit::users::unique_request_id;
 use testkit::wait_for;

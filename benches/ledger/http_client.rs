@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::kv::{
+use image_cloud_protocol::id::RequestId;
+use image_cloud_protocol::kv::{
     KvBatchOperation, KvBulkItemResult, KvBulkRequest, KvBulkRequestItem, KvBulkResponse, KvItem, MAX_OPERATIONS, route,
 };
-use image_cloud_base::protocol::ledger::KvOperationResult;
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::ledger::KvOperationResult;
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 use parking_lot::Mutex;
 use testkit::users::EditableSignedRequest;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -3,7 +3,7 @@
 use std::io;
 
 use bytes::Bytes;
-use image_cloud_base::protocol::sharing_api::route;
+use image_cloud_protocol::sharing_api::route;
 use testkit::users::{TestUser, unique_request_id};
 
 use crate::clusters::BenchmarkedCluster;

@@ -6,10 +6,11 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation};
-use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::time::now;
 use image_cloud_client::{ClientSettings, Cluster};
+use image_cloud_protocol::id::RequestId;
+use image_cloud_protocol::kv::{KvAtomicBatch, KvBatchOperation};
+use image_cloud_protocol::time::MonotonicTime;
 use testkit::TestCluster;
 use testkit::signals::Signal;
 use tokio::task::LocalSet;

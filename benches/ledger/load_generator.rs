@@ -4,10 +4,10 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use futures::future::join_all;
-use image_cloud_base::id::{ClusterId, ImageId};
 use image_cloud_base::identity::{self, HpkeBinding, UserPrivateKeys};
-use image_cloud_base::protocol::rights::{ImageRightsAction, MAX_VIEWS};
 use image_cloud_base::time::now;
+use image_cloud_protocol::id::{ClusterId, ImageId};
+use image_cloud_protocol::rights::{ImageRightsAction, MAX_VIEWS};
 use testkit::users::{TestUser, read_header, rights_request, unique_request_id};
 use testkit::{TestCluster, test_png, wait_for};
 

@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use image_cloud_base::id::{NodeId, RequestId};
-use image_cloud_base::protocol::kv::route;
-use image_cloud_base::protocol::ledger::{KvOperation, LedgerTime, LedgerWriteCommand};
-use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time;
 use image_cloud_node::data_dir::DataDir;
 use image_cloud_node::raft::{RaftCommand, RaftConfig, RaftNode};
+use image_cloud_protocol::id::{NodeId, RequestId};
+use image_cloud_protocol::kv::route;
+use image_cloud_protocol::ledger::{KvOperation, LedgerTime, LedgerWriteCommand};
+use image_cloud_protocol::user::UnixMillis;
 use testkit::files::copy_dir;
 use testkit::single_raft::{NullTransport, unused_addresses};
 use testkit::{TestCluster, wait_for};

@@ -5,10 +5,10 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation, MAX_OPERATIONS, route};
 use image_cloud_base::time::now;
 use image_cloud_client::{ClientSettings, Cluster};
+use image_cloud_protocol::id::RequestId;
+use image_cloud_protocol::kv::{KvAtomicBatch, KvBatchOperation, MAX_OPERATIONS, route};
 use testkit::program::quote;
 use testkit::wait_for;
 use tokio::task::LocalSet;

@@ -3,15 +3,15 @@
 
 use std::hint::black_box;
 
-use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::ledger::{KvOperation, LedgerTime, LedgerWriteCommand};
-use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::now;
 use image_cloud_core::ledger::DEDUP_TTL_MS;
 use image_cloud_node::raft::replicated_state::ReplicatedState;
 use image_cloud_node::raft::types::RaftCommand;
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::codec;
+use image_cloud_protocol::id::RequestId;
+use image_cloud_protocol::ledger::{KvOperation, LedgerTime, LedgerWriteCommand};
+use image_cloud_protocol::user::UnixMillis;
 use rand::prelude::*;
 
 use crate::load_generator::VALUE_BYTES;

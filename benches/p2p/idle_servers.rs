@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
 use futures::{StreamExt, stream};
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::inbox::{InboxRequest, UserPresence};
-use image_cloud_base::protocol::sharing_api::RegisterUserRequest;
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::sharing::UserSession;
 use image_cloud_client::{ClientSettings, Cluster, UserRequestSigner};
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::inbox::{InboxRequest, UserPresence};
+use image_cloud_protocol::sharing_api::RegisterUserRequest;
 use testkit::TestCluster;
 use tokio::io::{AsyncReadExt, copy, repeat, sink};
 use tokio::time::sleep;

@@ -8,17 +8,18 @@ use std::time::Duration;
 use image_cloud_base::config::secrets::{
     AdminToken, CertificateAuthority, CertificateValidity, NodeTlsCredentials, read_certificates,
 };
-use image_cloud_base::id::{Incarnation, LogPosition, MemberId, NodeId, Term};
 use image_cloud_base::identity::UserPrivateKeys;
 use image_cloud_base::platform::fs::path_mode;
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::peer_frame::PeerTrafficClass;
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
-use image_cloud_base::protocol::sharing_api::{self, InvitationResponse, RegisterUserRequest, UserChangeResponse};
 use image_cloud_base::time::unix_millis;
 use image_cloud_node::transport::NodeTlsConfig;
 use image_cloud_node::transport::dial::{DialTarget, dial};
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::id::{Incarnation, LogPosition, MemberId, NodeId, Term};
+use image_cloud_protocol::job::route;
+use image_cloud_protocol::peer_frame::PeerTrafficClass;
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::sharing_api;
+use image_cloud_protocol::sharing_api::{InvitationResponse, RegisterUserRequest, UserChangeResponse};
 use testkit::files::{RESTRICT_FILE_COMMAND, make_world_readable, write_private};
 use testkit::program::Program;
 use testkit::users::TestUser;

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use image_cloud_base::protocol::backup;
+use image_cloud_protocol::backup;
 use testkit::node_runner::cloud_node;
 use testkit::program::quote;
 use testkit::{SharingFixture, test_png};

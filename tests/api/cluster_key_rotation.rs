@@ -1,8 +1,8 @@
 //! Online cluster key rotation. Older images can still be unsealed unless their key was retired, in which case the
 //! error names the key.
 
-use image_cloud_base::protocol::job::route;
 use image_cloud_image::{ImageSizeLimits, inspect};
+use image_cloud_protocol::job::route;
 use testkit::program::Program;
 use testkit::{TestCluster, test_png};
 

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use image_cloud_base::protocol::job::route as job;
-use image_cloud_base::protocol::kv::route as kv;
+use image_cloud_protocol::job::route as job;
+use image_cloud_protocol::kv::route as kv;
 use reqwest::header::{ALLOW, CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH};
 use serde_json::{Value, json};
 use testkit::{TestCluster, WAIT_TIMEOUT};

@@ -5,8 +5,8 @@ use std::net::{SocketAddr, TcpListener};
 use std::process::Output;
 use std::time::Duration;
 
-use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::job::route;
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 use testkit::files::{RESTRICT_DIRECTORY_COMMAND, make_world_readable, with_forward_slashes};
 use testkit::program::Program;
 use testkit::{TestCluster, test_png};

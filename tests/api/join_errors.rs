@@ -3,8 +3,8 @@
 use std::fs;
 
 use image_cloud_base::config::secrets::{CertificateAuthority, CertificateValidity, read_certificates};
-use image_cloud_base::protocol::invitation::{CertificateFingerprint, InvitationCode};
 use image_cloud_base::time::unix_millis;
+use image_cloud_protocol::invitation::{CertificateFingerprint, InvitationCode};
 use testkit::files::{RESTRICT_FILE_COMMAND, create_dir, make_world_readable, write_private};
 use testkit::program::{Program, quote};
 use testkit::{TestCluster, wait_for};

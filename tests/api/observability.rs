@@ -4,8 +4,8 @@ mod response_values;
 
 use std::fs;
 
-use image_cloud_base::protocol::event::NodeEventKind;
-use image_cloud_base::protocol::status::ResourceWarningKind;
+use image_cloud_protocol::event::NodeEventKind;
+use image_cloud_protocol::status::ResourceWarningKind;
 use testkit::program::{Program, quote};
 use testkit::signals::Signal;
 use testkit::{SharingFixture, TestCluster, wait_for};

@@ -5,9 +5,9 @@ use std::io::Write;
 use std::net::TcpStream;
 use std::time::Duration;
 
-use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::membership::SHARE_LINK_PORT_OFFSET;
-use image_cloud_base::protocol::upload_progress::{UPLOAD_ID, UPLOAD_REPORT, UploadReport, UploadTimeLimits};
+use image_cloud_protocol::job::route;
+use image_cloud_protocol::membership::SHARE_LINK_PORT_OFFSET;
+use image_cloud_protocol::upload_progress::{UPLOAD_ID, UPLOAD_REPORT, UploadReport, UploadTimeLimits};
 use testkit::signals::Signal;
 use testkit::{RELAXED_TIMINGS, TestCluster, wait_for};
 

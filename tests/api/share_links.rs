@@ -6,7 +6,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use futures::future::join_all;
 use image_cloud_base::identity::BlobKey;
-use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_protocol::problem_details::ProblemCode;
 use serde_json::Value;
 use testkit::share_link::{ShareLinkClient, remaining_views};
 use testkit::{SharingFixture, test_png};

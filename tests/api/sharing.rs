@@ -5,12 +5,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use image_cloud_base::id::{ImageId, RequestId};
-use image_cloud_base::protocol::rights::ImageRightsAction;
 use image_cloud_base::test_effort::quick_or_thorough;
 use image_cloud_base::time::now;
 use image_cloud_client::sharing::SealedImageFile;
 use image_cloud_image::{ImageSizeLimits, read_header};
+use image_cloud_protocol::id::{ImageId, RequestId};
+use image_cloud_protocol::rights::ImageRightsAction;
 use testkit::binary_paths::binary;
 use testkit::files::{with_forward_slashes, write_private};
 use testkit::p2p::open_session;

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use image_cloud_base::protocol::job::SealedImageEncoding;
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::{ClientSettings, Cluster, Job, JobSpec};
 use image_cloud_demo::cluster::link_emulator::{EmulatedLink, LinkShape};
+use image_cloud_protocol::job::SealedImageEncoding;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use testkit::program::quote;

@@ -4,21 +4,21 @@ use std::collections::BTreeMap;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use image_cloud_base::id::ClusterId;
 use image_cloud_base::identity::{self, HpkeBinding, ShareLinkSecret, UserPrivateKeys};
-use image_cloud_base::protocol::ledger::LedgerError;
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
-use image_cloud_base::protocol::rights::{ImageRightsAction, MAX_VIEWS};
-use image_cloud_base::protocol::sharing_api::{
-    ImageRightsActionResponse, ImageRightsLookupRequest, RegisterUserRequest, RotateUserKeysRequest,
-    SealedImageHeaderRequest, SealedImageHeaderResponse, UserChangeResponse, route,
-};
-use image_cloud_base::protocol::user::MAX_SIGNATURE_SKEW_MS;
 use image_cloud_base::time;
 use image_cloud_image::{
     BufferPool, ClusterKey, DataKey, ImageAccessTerms, ImageError, ImageKeyWrap, ImageNonce, ImageSizeLimits,
     SealOptions, SealedImageHeader,
 };
+use image_cloud_protocol::id::ClusterId;
+use image_cloud_protocol::ledger::LedgerError;
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::rights::{ImageRightsAction, MAX_VIEWS};
+use image_cloud_protocol::sharing_api::{
+    ImageRightsActionResponse, ImageRightsLookupRequest, RegisterUserRequest, RotateUserKeysRequest,
+    SealedImageHeaderRequest, SealedImageHeaderResponse, UserChangeResponse, route,
+};
+use image_cloud_protocol::user::MAX_SIGNATURE_SKEW_MS;
 use testkit::share_link::ShareLinkClient;
 use testkit::users::{TestUser, cluster_identity, read_header, rights_request, unique_request_id};
 use testkit::{TestCluster, test_png};

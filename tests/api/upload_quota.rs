@@ -3,8 +3,8 @@
 use std::fs;
 
 use futures::future::join_all;
-use image_cloud_base::protocol::blobs::route::BLOBS;
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::blobs::route::BLOBS;
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 use testkit::users::{TestUser, unique_request_id};
 use testkit::{SharingFixture, TestCluster, test_png};
 

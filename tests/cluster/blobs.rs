@@ -5,8 +5,8 @@ use std::io::{Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-use image_cloud_base::protocol::backup_archive;
-use image_cloud_base::protocol::blobs::{BlobStatus, route};
+use image_cloud_protocol::backup_archive;
+use image_cloud_protocol::blobs::{BlobStatus, route};
 use testkit::program::quote;
 use testkit::share_link::{ShareLinkClient, remaining_views};
 use testkit::users::{TestUser, unique_request_id};

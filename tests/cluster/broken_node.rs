@@ -5,8 +5,8 @@
 use std::fs;
 use std::io::{self, Write};
 
-use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::kv::route as kv;
+use image_cloud_protocol::job::route;
+use image_cloud_protocol::kv::route as kv;
 use testkit::{RELAXED_TIMINGS, TestCluster, test_png, wait_for};
 
 const PANIC_DIRECTORY: &str = "CLOUD_PANIC_DIR";

@@ -5,14 +5,14 @@
 use std::fs;
 use std::time::Duration;
 
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::join::RELEASE;
-use image_cloud_base::protocol::log_tail::LogTail;
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::test_effort::is_thorough;
 use image_cloud_base::time::now;
 use image_cloud_node::data_dir::DataDir;
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::job::route;
+use image_cloud_protocol::join::RELEASE;
+use image_cloud_protocol::log_tail::LogTail;
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 use serde_json::{Value, json};
 use testkit::program::quote;
 use testkit::{RELAXED_TIMINGS, TestCluster, WAIT_TIMEOUT, wait_for};

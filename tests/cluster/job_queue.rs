@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use image_cloud_base::protocol::job::{SealedImageEncoding, route};
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::{ClientSettings, Cluster, Job, JobSpec};
+use image_cloud_protocol::job::{SealedImageEncoding, route};
 use testkit::wait::WAIT_TIMEOUT;
 use testkit::{RELAXED_TIMINGS, TestCluster, ld_preload, test_png, wait_for};
 

@@ -1,12 +1,13 @@
 //! Commands that reach a node late, and nodes that are late to learn of a key rotation.
 
 use image_cloud_base::config::secrets::key_ring;
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::membership::{MembershipChangeKind, MembershipChangeRequest, route};
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::rights::ImageRightsAction;
-use image_cloud_base::protocol::sharing_api::{self, ImageRightsActionResponse};
 use image_cloud_client::{ClientSettings, Cluster};
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::membership::{MembershipChangeKind, MembershipChangeRequest, route};
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::rights::ImageRightsAction;
+use image_cloud_protocol::sharing_api;
+use image_cloud_protocol::sharing_api::ImageRightsActionResponse;
 use testkit::files::copy_dir;
 use testkit::membership::{change_membership, fetch_members, voters, wait_until_responsive};
 use testkit::signals::Signal;

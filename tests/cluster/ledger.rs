@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use image_cloud_base::protocol::job::route as job_route;
-use image_cloud_base::protocol::kv::{
-    KvAtomicBatch, KvBatchOperation, KvBulkItemResult, KvBulkRequestItem, route, text_or_base64,
-};
-use image_cloud_base::protocol::ledger::KvOperationResult;
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_client::ReadConsistency;
 use image_cloud_node::raft::handle::REQUEST_TIMEOUT;
+use image_cloud_protocol::job::route as job_route;
+use image_cloud_protocol::kv::{
+    KvAtomicBatch, KvBatchOperation, KvBulkItemResult, KvBulkRequestItem, route, text_or_base64,
+};
+use image_cloud_protocol::ledger::KvOperationResult;
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 use testkit::kv::{add, assert_output, connect, problem_code, put, request_id, run_client};
 use testkit::signals::Signal;
 use testkit::{RELAXED_TIMINGS, TestCluster, wait_for, write_with_retries};

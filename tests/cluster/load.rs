@@ -1,6 +1,6 @@
 //! Added load with real processes.
 
-use image_cloud_base::protocol::job::{EncryptionResponse, route};
+use image_cloud_protocol::job::{EncryptionResponse, route};
 use serde_json::json;
 use testkit::{RELAXED_TIMINGS, TestCluster, wait_for};
 

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use image_cloud_base::config::secrets::SecretDirectory;
 use image_cloud_base::config::{ConfiguredNode, JoinStage, JoinedNode};
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::job::route as job_route;
-use image_cloud_base::protocol::membership::{MemberList, route};
-use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::job::route as job_route;
+use image_cloud_protocol::membership::{MemberList, route};
+use image_cloud_protocol::status::NodeState;
 use testkit::membership::{
     assert_exited_as_removed, change_membership, follower, restart_from_stale_copy, voters, wait_until_responsive,
 };

@@ -2,10 +2,10 @@
 //!
 //! Tests that assert long-term stability run in the simulator (`tests/model/leader_stability.rs`).
 
-use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
-use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::kv;
-use image_cloud_base::protocol::status::ElectedCoordinator;
+use image_cloud_protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_protocol::job::route;
+use image_cloud_protocol::kv;
+use image_cloud_protocol::status::ElectedCoordinator;
 use testkit::{RELAXED_TIMINGS, TestCluster, test_png, wait_for};
 
 /// Returns the coordinator and the two other nodes.

@@ -1,9 +1,9 @@
 //! Real nodes and clients apply the rules against late writes. A jump of the wall clock stands for the length of a pause,
 //! so that no test waits for it. The simulator covers the cases; these tests cover the sockets.
 
-use image_cloud_base::protocol::kv::route;
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
-use image_cloud_base::protocol::{job, membership};
+use image_cloud_protocol::kv::route;
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::{job, membership};
 use testkit::files::overwrite_in_place;
 use testkit::nemesis::clock_skew::ClockSkewInjector;
 use testkit::signals::Signal;

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::rights::{ImageAuditEntry, ImageRightsAction, genesis_hash};
-use image_cloud_base::protocol::sharing_api::{ImageRightsActionResponse, RightsInfo, route};
 use image_cloud_base::test_effort::quick_or_thorough;
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::rights::{ImageAuditEntry, ImageRightsAction, genesis_hash};
+use image_cloud_protocol::sharing_api::{ImageRightsActionResponse, RightsInfo, route};
 use testkit::users::{TestUser, image_id, read_header, unique_request_id};
 use testkit::{RELAXED_TIMINGS, TestCluster, env_or, test_png, wait_for};
 
@@ -144,8 +144,8 @@ async fn any_node_serves_view_requests() {
 }
 
 mod slow {
-    use image_cloud_base::protocol::user::UnixMillis;
     use image_cloud_base::time::unix_millis;
+    use image_cloud_protocol::user::UnixMillis;
 
     use super::*;
 

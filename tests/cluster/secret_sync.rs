@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use image_cloud_base::config::secrets::{ADMIN_TOKEN_FILE, AdminToken, CLUSTER_KEY_FILE, key_ring, read_cluster_keys};
-use image_cloud_base::id::KeyId;
-use image_cloud_base::protocol::membership::route;
+use image_cloud_protocol::id::KeyId;
+use image_cloud_protocol::membership::route;
 use testkit::files::copy_dir;
 use testkit::{RELAXED_TIMINGS, TestCluster, http, wait_for};
 

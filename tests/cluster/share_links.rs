@@ -1,7 +1,7 @@
 //! A share link's view quota is enforced across a leader crash.
 
 use futures::future::join_all;
-use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_protocol::problem_details::ProblemCode;
 use testkit::SharingFixture;
 use testkit::share_link::{ShareLinkClient, remaining_views};
 use testkit::signals::Signal;

@@ -1,7 +1,7 @@
 //! Standby tests: `client shutdown` puts a node in standby, from which it can rejoin.
 
-use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
+use image_cloud_protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_protocol::status::{ElectedCoordinator, NodeState};
 use testkit::{RELAXED_TIMINGS, TestCluster, wait_for};
 
 /// Two concurrent shutdown commands for different nodes must not break the quorum.

@@ -4,9 +4,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::election::{ElectionMessage, ElectionResult};
 use image_cloud_node::raft::RaftCommand;
+use image_cloud_protocol::election::{ElectionMessage, ElectionResult};
+use image_cloud_protocol::id::NodeId;
 use openraft::AsyncRuntime;
 use sim::disk::FsyncMode;
 use sim::node_cluster::SimCluster;

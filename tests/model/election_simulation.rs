@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_node::raft::messages::{RaftRpcResponse, RequestVoteResponse};
+use image_cloud_protocol::codec;
+use image_cloud_protocol::status::ElectedCoordinator;
 use openraft::AsyncRuntime;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};

@@ -7,16 +7,16 @@ use std::fs;
 use std::panic::catch_unwind;
 use std::path::PathBuf;
 
-use image_cloud_base::id::{ClusterId, Incarnation, LogPosition, MemberId, NodeId, NodeLoad, RequestId};
 use image_cloud_base::identity::{SignedRequestFields, UserPrivateKeys};
-use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::election::Heartbeat;
-use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
-use image_cloud_base::protocol::peer_frame::{OpaqueBytes, PeerWireFrame};
-use image_cloud_base::protocol::status::NodeState;
-use image_cloud_base::protocol::user::{BodyHash, UnixMillis};
 use image_cloud_base::test_effort::quick_or_thorough;
 use image_cloud_image::*;
+use image_cloud_protocol::codec;
+use image_cloud_protocol::election::Heartbeat;
+use image_cloud_protocol::id::{ClusterId, Incarnation, LogPosition, MemberId, NodeId, NodeLoad, RequestId};
+use image_cloud_protocol::job::{ImageLabel, SealedImageEncoding};
+use image_cloud_protocol::peer_frame::{OpaqueBytes, PeerWireFrame};
+use image_cloud_protocol::status::NodeState;
+use image_cloud_protocol::user::{BodyHash, UnixMillis};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 

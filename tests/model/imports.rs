@@ -9,6 +9,8 @@ use std::sync::LazyLock;
 
 /// The source directory of each crate and binary that the rules cover.
 const SOURCE_ROOTS: &[(&str, &str)] = &[
+    ("protocol", "crates/protocol/src"),
+    ("load", "crates/load/src"),
     ("base", "crates/base/src"),
     ("core", "crates/core/src"),
     ("image", "crates/image/src"),
@@ -21,11 +23,13 @@ const SOURCE_ROOTS: &[(&str, &str)] = &[
 
 /// The workspace crates that each crate may depend on.
 const CRATE_DEPENDENCIES: &[(&str, &[&str])] = &[
-    ("base", &[]),
-    ("core", &["base"]),
-    ("image", &["base"]),
-    ("node", &["base", "core", "image"]),
-    ("client", &["base", "image"]),
+    ("protocol", &[]),
+    ("load", &["protocol"]),
+    ("base", &["protocol"]),
+    ("core", &["load", "protocol"]),
+    ("image", &["protocol"]),
+    ("node", &["base", "core", "image", "load", "protocol"]),
+    ("client", &["base", "image", "load", "protocol"]),
 ];
 
 /// The layers of top-level modules, lowest first. A module may import only from lower layers.
@@ -34,11 +38,10 @@ const LAYERS: &[(&str, &[&str])] = &[
         "base",
         &[
             "platform",
-            "buffers exit_code id time fs logging task test_effort thread_scheduling terminal units",
+            "exit_code time fs logging task test_effort thread_scheduling terminal",
             "output",
-            "cli signals timer protocol",
-            "load_formula",
-            "completion_time dns identity config",
+            "cli signals timer dns identity",
+            "config",
         ],
     ),
     (
@@ -88,7 +91,7 @@ const LAYERS: &[(&str, &[&str])] = &[
 const CONFINED: &[(&str, &[&str])] = &[
     ("openraft::", &["node/raft"]),
     ("object_store::", &["node/services/blobs/bucket/s3"]),
-    ("bincode::", &["base/protocol/codec"]),
+    ("bincode::", &["protocol/codec"]),
     ("actix_web::", &["node/http", "client/p2p", "client/web"]),
     ("actix_tls::", &["node/http", "client/p2p"]),
     ("actix::", &["node/actor", "node/jobs", "node/services", "node/daemon", "node/http", "demo"]),
@@ -133,11 +136,9 @@ const OS_SPECIFIC: &[&str] = &[
 const PURE_MODULES: &[&str] = &[
     "core",
     "image",
-    "base/completion_time",
+    "load",
+    "protocol",
     "base/identity",
-    "base/load_formula",
-    "base/protocol",
-    "base/units",
     "node/actor/node_core",
     "node/jobs/queue_state",
     "node/jobs/smoothed_usage",
@@ -236,7 +237,7 @@ fn load_modules() -> Vec<SourceModule> {
     for (crate_name, directory) in SOURCE_ROOTS {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join(directory);
         let files = find_rust_files(&root);
-        assert!(files.len() > 5, "no sources found in {}", root.display());
+        assert!(!files.is_empty(), "no sources found in {}", root.display());
         for file in files {
             let relative = file.strip_prefix(&root).unwrap().with_extension("");
             let segments = relative
@@ -400,7 +401,9 @@ fn listed_operating_system_apis_are_confined() {
 #[test]
 fn pure_modules_mention_no_listed_clock_or_io() {
     let mut violations = Vec::new();
-    for module in MODULES.iter().filter(|module| module.is_within(PURE_MODULES)) {
+    // The pool of buffers has a thread that frees them.
+    let is_pure = |module: &&SourceModule| module.is_within(PURE_MODULES) && !module.is_within(&["image/buffers"]);
+    for module in MODULES.iter().filter(is_pure) {
         let impure_words = IMPURE.iter().filter(|word| contains_word(&module.code, word));
         violations.extend(impure_words.map(|word| format!("{} uses {word}", module.name())));
     }

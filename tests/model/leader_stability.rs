@@ -5,13 +5,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_base::test_effort::quick_or_thorough;
-use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::election;
 use image_cloud_node::actor::node_core::NodeCoreEffect;
 use image_cloud_node::raft::messages::{RaftRequestEnvelope, RaftRpcRequest};
+use image_cloud_protocol::codec;
+use image_cloud_protocol::status::ElectedCoordinator;
+use image_cloud_protocol::time::MonotonicTime;
 use openraft::AsyncRuntime;
 use sim::disk::FsyncMode;
 use sim::node_cluster::{EffectObserver, SimCluster, now};

@@ -3,8 +3,8 @@
 //! run would prove nothing.
 
 use bytes::Bytes;
-use image_cloud_base::protocol::ledger::{KvOperation, KvOperationResult, KvPrecondition};
 use image_cloud_base::test_effort::quick_or_thorough;
+use image_cloud_protocol::ledger::{KvOperation, KvOperationResult, KvPrecondition};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use sim::history::reference_store::ReferenceKvStore;

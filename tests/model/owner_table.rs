@@ -1,18 +1,16 @@
 //! Owners' fences and records in the simulator, with duplicates, crashes, snapshots and the upgrade to version 14.
 
-use image_cloud_base::id::{ImageId, NodeId, RequestId};
-use image_cloud_base::protocol::blobs::BlobRef;
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::ledger::{
-    CommandCaller, FencedRequest, LedgerError, LedgerRequest, LedgerWriteCommand,
-};
-use image_cloud_base::protocol::owner::{OwnerAction, OwnerCommand, RecordPart, RecordWrite};
-use image_cloud_base::protocol::rights::{ImageRightsAction, ImageRightsCommand, UnwrappedAccessTerms};
-use image_cloud_base::protocol::user::{
-    PublicKey, RegistrationAuthorization, SignatureKeyAndTime, UserAccountCommand, UserPublicKeys,
-};
 use image_cloud_node::raft::proposals::ProposalClocks;
 use image_cloud_node::raft::types::RaftCommand;
+use image_cloud_protocol::blobs::BlobRef;
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::id::{ImageId, NodeId, RequestId};
+use image_cloud_protocol::ledger::{CommandCaller, FencedRequest, LedgerError, LedgerRequest, LedgerWriteCommand};
+use image_cloud_protocol::owner::{OwnerAction, OwnerCommand, RecordPart, RecordWrite};
+use image_cloud_protocol::rights::{ImageRightsAction, ImageRightsCommand, UnwrappedAccessTerms};
+use image_cloud_protocol::user::{
+    PublicKey, RegistrationAuthorization, SignatureKeyAndTime, UserAccountCommand, UserPublicKeys,
+};
 use openraft::AsyncRuntime;
 use rand::RngExt;
 use sim::invariants::InvariantViolation;

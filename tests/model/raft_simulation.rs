@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use image_cloud_base::protocol::election::CampaignKind;
 use image_cloud_node::raft::handle::{LOCAL_RAFT_TIMEOUT, PEER_RPC_TIMEOUT, RaftGroup};
 use image_cloud_node::raft::{ElectionCampaignError, LeadershipTransferError};
+use image_cloud_protocol::election::CampaignKind;
 use openraft::AsyncRuntime;
 use sim::disk::FsyncMode;
 use sim::invariants::{InvariantViolation, RaftInvariant};

@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::future::join_all;
-use image_cloud_base::id::{MemberId, NodeId, RequestId, Term};
-use image_cloud_base::protocol::ledger::{KvOperation, LedgerWriteCommand};
 use image_cloud_base::test_effort::quick_or_thorough;
 use image_cloud_node::data_dir::DataDir;
 use image_cloud_node::raft::replicated_state::MAX_ELECTION_HISTORY;
 use image_cloud_node::raft::{RaftConfig, RaftError, RaftNode};
+use image_cloud_protocol::id::{MemberId, NodeId, RequestId, Term};
+use image_cloud_protocol::ledger::{KvOperation, LedgerWriteCommand};
 use sim::raft_cluster::test_command;
 use testkit::files::directory_size;
 use testkit::program::Program;

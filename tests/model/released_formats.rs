@@ -11,30 +11,6 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use image_cloud_base::id::{Incarnation, MemberId, NodeId};
-use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::protocol::blobs::{BlobChunk, BlobRequest, BlobResponse};
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::election::{CampaignKind, ElectionMessage, Heartbeat, ProbeVerdict};
-use image_cloud_base::protocol::election_cause::ElectionCause;
-use image_cloud_base::protocol::heartbeat_acks::{HeartbeatAcks, PeerAck};
-use image_cloud_base::protocol::inbox::{InboxAction, InboxItemKind, InboxItemState};
-use image_cloud_base::protocol::ledger::{
-    self, CommandCaller, FencedRequest, KvOperation, KvOperationResult, KvPrecondition, LedgerCommandOutput,
-    LedgerCommandRejection, LedgerCommandResult, LedgerError,
-};
-use image_cloud_base::protocol::load::LoadReport;
-use image_cloud_base::protocol::owner::OwnerAction;
-use image_cloud_base::protocol::peer_frame::{
-    HandshakeRejection, HeartbeatFrame, PeerHandshakeRequest, PeerHandshakeResponse, PeerTrafficClass, PeerWireFrame,
-    RaftConnectionKind,
-};
-use image_cloud_base::protocol::rights::ImageRightsAction;
-use image_cloud_base::protocol::share_links::ShareLinkAction;
-use image_cloud_base::protocol::status::NodeState;
-use image_cloud_base::protocol::user::{RegistrationAuthorization, UserAccountCommand};
-use image_cloud_base::protocol::{backup, codec};
-use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::ledger::{
     ImageTombstoneTable, InboxTable, Ledger, OfferBlobTable, OwnerTable, ShareLinkTable, UploadTable,
     UserKeyResetTable, WithdrawnBlobTable, WriteHistory,
@@ -46,6 +22,30 @@ use image_cloud_node::raft::messages::{
 };
 use image_cloud_node::raft::replicated_state::ReplicatedState;
 use image_cloud_node::raft::types::{Entry, LogId, Payload, RaftCommand, SnapshotMeta, StoredMembership, Vote};
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::blobs::{BlobChunk, BlobRequest, BlobResponse};
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::election::{CampaignKind, ElectionMessage, Heartbeat, ProbeVerdict};
+use image_cloud_protocol::election_cause::ElectionCause;
+use image_cloud_protocol::heartbeat_acks::{HeartbeatAcks, PeerAck};
+use image_cloud_protocol::id::{Incarnation, MemberId, NodeId};
+use image_cloud_protocol::inbox::{InboxAction, InboxItemKind, InboxItemState};
+use image_cloud_protocol::ledger::{
+    CommandCaller, FencedRequest, KvOperation, KvOperationResult, KvPrecondition, LedgerCommandOutput,
+    LedgerCommandRejection, LedgerCommandResult, LedgerError,
+};
+use image_cloud_protocol::load::LoadReport;
+use image_cloud_protocol::owner::OwnerAction;
+use image_cloud_protocol::peer_frame::{
+    HandshakeRejection, HeartbeatFrame, PeerHandshakeRequest, PeerHandshakeResponse, PeerTrafficClass, PeerWireFrame,
+    RaftConnectionKind,
+};
+use image_cloud_protocol::rights::ImageRightsAction;
+use image_cloud_protocol::share_links::ShareLinkAction;
+use image_cloud_protocol::status::NodeState;
+use image_cloud_protocol::time::MonotonicTime;
+use image_cloud_protocol::user::{RegistrationAuthorization, UserAccountCommand};
+use image_cloud_protocol::{backup, codec, ledger};
 use serde::Serialize;
 use serde_json::Value;
 use serde_reflection::{Samples, Tracer, TracerConfig};

@@ -3,8 +3,8 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use image_cloud_base::protocol::election::CampaignKind;
-use image_cloud_base::protocol::status::ElectedCoordinator;
+use image_cloud_protocol::election::CampaignKind;
+use image_cloud_protocol::status::ElectedCoordinator;
 use openraft::AsyncRuntime;
 use rand::RngExt;
 use sim::disk::FsyncMode;

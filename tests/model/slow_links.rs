@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use futures::future::{join, join_all};
-use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_base::test_effort::quick_or_thorough;
 use image_cloud_node::raft::ProposeError;
 use image_cloud_node::raft::handle::REQUEST_TIMEOUT;
+use image_cloud_protocol::status::ElectedCoordinator;
 use openraft::AsyncRuntime;
 use rand::RngExt;
 use sim::disk::FsyncMode;

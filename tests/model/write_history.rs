@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use image_cloud_base::id::{MemberId, RequestId};
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::ledger::{KvOperation, LedgerTime, LedgerWriteCommand};
-use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_node::raft::replicated_state::ReplicatedState;
 use image_cloud_node::raft::types::RaftCommand;
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::codec;
+use image_cloud_protocol::id::{MemberId, RequestId};
+use image_cloud_protocol::ledger::{KvOperation, LedgerTime, LedgerWriteCommand};
+use image_cloud_protocol::user::UnixMillis;
 
 fn increment(id: u128) -> LedgerWriteCommand {
     let add = KvOperation::Add { key: "n".into(), by: 1, floor: None };

@@ -3,9 +3,9 @@
 use std::fs;
 
 use image_cloud_base::config::secrets;
-use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::fs::path_mode;
-use image_cloud_base::protocol::backup;
+use image_cloud_protocol::backup;
+use image_cloud_protocol::id::NodeId;
 use testkit::program::{Program, quote};
 use testkit::users::{TestUser, read_header};
 use testkit::{RELAXED_TIMINGS, TestCluster, test_png, wait_for};

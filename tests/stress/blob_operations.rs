@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use image_cloud_base::protocol::membership::route;
+use image_cloud_protocol::membership::route;
 use serde_json::{Value, json};
 use testkit::membership::{change_membership, follower};
 use testkit::node_runner::{cloud_node, wait_until_ready};

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use image_cloud_base::protocol::blobs::{BlobStatus, route};
+use image_cloud_protocol::blobs::{BlobStatus, route};
 use testkit::{SharingFixture, test_png, wait_for};
 
 fn list_blobs(directory: &Path) -> Vec<PathBuf> {

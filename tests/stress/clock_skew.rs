@@ -4,10 +4,10 @@
 use std::fs;
 use std::time::Duration;
 
-use image_cloud_base::protocol::event::NodeEventKind;
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::sharing_api::{UserList, route};
 use image_cloud_base::time::unix_millis;
+use image_cloud_protocol::event::NodeEventKind;
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::sharing_api::{UserList, route};
 use testkit::files::overwrite_in_place;
 use testkit::users::{TestUser, unique_request_id};
 use testkit::{SharingFixture, TestCluster, test_png, wait_for};

@@ -6,9 +6,9 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
-use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation};
 use image_cloud_client::{ClientSettings, Cluster, ReadConsistency};
+use image_cloud_protocol::id::RequestId;
+use image_cloud_protocol::kv::{KvAtomicBatch, KvBatchOperation};
 use rustix::io::Errno;
 use testkit::{TestCluster, namespaces, nemesis, wait_for};
 

@@ -1,8 +1,8 @@
 //! A node's disk usage stays bounded, even while a follower that will need the log is down.
 
-use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation};
 use image_cloud_client::{ClientSettings, Cluster};
+use image_cloud_protocol::id::RequestId;
+use image_cloud_protocol::kv::{KvAtomicBatch, KvBatchOperation};
 use testkit::files::directory_size;
 use testkit::{TestCluster, wait_for};
 

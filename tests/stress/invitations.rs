@@ -1,8 +1,8 @@
 //! One request ID creates one invitation, whichever nodes receive it.
 
 use futures::future::join_all;
-use image_cloud_base::protocol::job::route::REQUEST_ID;
-use image_cloud_base::protocol::sharing_api::route::INVITATIONS;
+use image_cloud_protocol::job::route::REQUEST_ID;
+use image_cloud_protocol::sharing_api::route::INVITATIONS;
 use serde_json::{Value, json};
 use testkit::files::write_private;
 use testkit::program::quote;

@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use image_cloud_base::protocol::invitation::CertificateFingerprint;
-use image_cloud_base::protocol::join::{JoinCode, PastedCode};
+use image_cloud_protocol::invitation::CertificateFingerprint;
+use image_cloud_protocol::join::{JoinCode, PastedCode};
 use testkit::computer::Computer;
 use testkit::files::{copy_dir, make_world_readable};
 use testkit::namespaces::run_test;

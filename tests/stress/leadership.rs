@@ -6,15 +6,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::election::{ElectionCause, ElectionResult};
-use image_cloud_base::protocol::event::NodeEventKind;
-use image_cloud_base::protocol::job::{SealedImageEncoding, route};
-use image_cloud_base::protocol::kv;
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_base::time;
 use image_cloud_client::{ClientSettings, Cluster, Job, JobSpec, NodeAddress};
+use image_cloud_protocol::election::{ElectionCause, ElectionResult};
+use image_cloud_protocol::event::NodeEventKind;
+use image_cloud_protocol::id::RequestId;
+use image_cloud_protocol::job::{SealedImageEncoding, route};
+use image_cloud_protocol::kv;
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::status::{ElectedCoordinator, NodeState};
 use testkit::signals::Signal;
 use testkit::{TestCluster, test_png, wait_for};
 

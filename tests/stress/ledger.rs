@@ -1,9 +1,9 @@
 //! Key-value store tests with 25,000 keys and with five nodes.
 
-use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation, KvBulkRequestItem, KvWriteResponse};
-use image_cloud_base::protocol::ledger::KvOperationResult;
-use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_client::ReadConsistency;
+use image_cloud_protocol::kv::{KvAtomicBatch, KvBatchOperation, KvBulkRequestItem, KvWriteResponse};
+use image_cloud_protocol::ledger::KvOperationResult;
+use image_cloud_protocol::problem_details::ProblemCode;
 use testkit::kv::{assert_output, connect, problem_code, put, request_id, run_client};
 use testkit::{RELAXED_TIMINGS, TestCluster, write_with_retries};
 

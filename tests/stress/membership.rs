@@ -1,9 +1,9 @@
 //! Long sequences of membership changes, under load and with data loss.
 
-use image_cloud_base::protocol::election::ElectionCause;
-use image_cloud_base::protocol::event::NodeEventKind;
-use image_cloud_base::protocol::membership::{MemberList, route};
-use image_cloud_base::protocol::status::NodeState;
+use image_cloud_protocol::election::ElectionCause;
+use image_cloud_protocol::event::NodeEventKind;
+use image_cloud_protocol::membership::{MemberList, route};
+use image_cloud_protocol::status::NodeState;
 use testkit::membership::{
     BackgroundLoad, assert_exited_as_removed, assert_removed_exit_code, change_membership, fetch_members, follower,
     restart_from_stale_copy, status_output, voters, wait_until_responsive,

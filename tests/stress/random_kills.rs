@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation};
 use image_cloud_base::time;
 use image_cloud_client::{ClientSettings, Cluster, ReadConsistency};
+use image_cloud_protocol::id::RequestId;
+use image_cloud_protocol::kv::{KvAtomicBatch, KvBatchOperation};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use testkit::TestCluster;

@@ -2,8 +2,8 @@
 
 use std::net::TcpStream;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::status::NodeState;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::status::NodeState;
 use testkit::{RELAXED_TIMINGS, TestCluster, wait_for};
 
 /// The classroom workflow, run twice: store a value, shut down the leader, observe a new leader and read the value

@@ -8,11 +8,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation};
-use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::time::now;
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::{ClientSettings, Cluster, NodeAddress};
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::kv::{KvAtomicBatch, KvBatchOperation};
+use image_cloud_protocol::time::MonotonicTime;
 use testkit::program::{Program, quote};
 use testkit::{RELAXED_TIMINGS, TestCluster, env_or, wait_for};
 

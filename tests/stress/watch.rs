@@ -1,6 +1,6 @@
 //! Watches on a node that is partitioned from the others.
 
-use image_cloud_base::protocol::kv::route;
+use image_cloud_protocol::kv::route;
 use testkit::kv::connect;
 use testkit::{RELAXED_TIMINGS, TestCluster, WAIT_TIMEOUT};
 use tokio::time::timeout;

@@ -11,6 +11,7 @@ use std::process::ExitCode;
 
 use clap::{Command, FromArgMatches, Subcommand};
 use clap_complete::aot::Shell;
+use image_cloud_protocol::units::format::wrap_text;
 
 pub use shell_syntax::ShellSyntax;
 
@@ -20,7 +21,6 @@ use crate::output::{deferred_error, flush_queues, print_parser_message, print_re
 use crate::platform::console;
 use crate::platform::process::threads;
 use crate::terminal::{StandardStream, escape_for, escape_line_for, terminal_width};
-use crate::units::format::wrap_text;
 
 /// Separates a message from its next step. Messages stay on one line in logs and JSON.
 const HINT_SEPARATOR: &str = "; hint: ";

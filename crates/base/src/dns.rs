@@ -6,12 +6,12 @@ use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 
+use image_cloud_protocol::address::HostAndPort;
 use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::sync::watch;
 
 use crate::platform::process::threads;
-use crate::protocol::address::HostAndPort;
 
 /// How long to wait for a lookup before using the previous result. A working resolver responds sooner, and even the
 /// shortest connect timeout still leaves time for a handshake.

@@ -1,5 +1,4 @@
-//! The lowest layer, shared by nodes and clients: IDs, time, protocol types, user keys, configuration, the load formula
-//! and the estimate for job placement.
+//! What nodes and clients need from their computer: configuration, secrets, user keys, clocks, files and the terminal.
 
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
@@ -23,20 +22,15 @@ macro_rules! verbose {
     };
 }
 
-pub mod buffers;
 pub mod cli;
-pub mod completion_time;
 pub mod config;
 pub mod dns;
 pub mod exit_code;
 pub mod fs;
-pub mod id;
 pub mod identity;
-pub mod load_formula;
 pub mod logging;
 pub mod output;
 pub mod platform;
-pub mod protocol;
 pub mod signals;
 pub mod task;
 pub mod terminal;
@@ -45,4 +39,3 @@ pub mod test_effort;
 pub mod thread_scheduling;
 pub mod time;
 pub mod timer;
-pub mod units;

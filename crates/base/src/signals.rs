@@ -3,9 +3,11 @@
 
 use std::time::Duration;
 
+use image_cloud_protocol::time::MonotonicTime;
+
 use crate::exit_code;
 use crate::platform::process::{Signal, SignalKind};
-use crate::time::{MonotonicTime, now};
+use crate::time::now;
 
 /// Signals within this window are coalesced. `timeout` sends two signals, one to its command and one to the command's
 /// process group. They are usually milliseconds apart, but can be 100 ms apart on a busy machine. A deliberate second

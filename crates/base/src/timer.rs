@@ -7,9 +7,10 @@ use std::sync::{LazyLock, mpsc};
 use std::thread;
 use std::time::Duration;
 
+use image_cloud_protocol::time::MonotonicTime;
 use tokio::sync::oneshot;
 
-use crate::time::{MonotonicTime, now, to_instant};
+use crate::time::{now, to_instant};
 
 /// The system's timeouts are coarse if even the shortest one takes this long.
 const MIN_COARSE_RESOLUTION: Duration = Duration::from_millis(8);

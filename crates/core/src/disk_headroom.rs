@@ -7,9 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use image_cloud_base::id::MemberId;
-use image_cloud_base::protocol::membership::majority;
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::id::MemberId;
+use image_cloud_protocol::membership::majority;
+use image_cloud_protocol::time::MonotonicTime;
 
 /// How long a report is valid. A member that stops reporting is down, and cannot store a write.
 const REPORT_TTL: Duration = Duration::from_secs(2);

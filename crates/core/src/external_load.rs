@@ -3,13 +3,13 @@
 //! Starvation is measured as the fraction of time by which the node's timer fires late. This works on every platform
 //! and covers every cause: other processes, CPU quotas, stolen time and swapping.
 //!
-//! [`image_cloud_base::load_formula`] turns these measurements into a load.
+//! [`image_cloud_load::load_formula`] turns these measurements into a load.
 
 use std::time::Duration;
 
-use image_cloud_base::id::NodeLoad;
-use image_cloud_base::protocol::load::AddedLoad;
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::id::NodeLoad;
+use image_cloud_protocol::load::AddedLoad;
+use image_cloud_protocol::time::MonotonicTime;
 
 /// A tick that is late by less than this counts as punctual. An ordinary scheduler causes such delays.
 const MIN_LATENESS: Duration = Duration::from_millis(10);
@@ -106,7 +106,7 @@ fn decay_factor(time: Duration) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::load_formula::starvation_load;
+    use image_cloud_load::load_formula::starvation_load;
 
     use super::*;
 

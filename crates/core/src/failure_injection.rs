@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::time::MonotonicTime;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 

@@ -8,7 +8,7 @@
 //! one entry each. The leader therefore waits until the batch is as large as both groups together, but at most for
 //! twice the latency of the last entry.
 //!
-//! The writes in one [`KvBulkRequest`](image_cloud_base::protocol::kv::KvBulkRequest) message count as a single write,
+//! The writes in one [`KvBulkRequest`](image_cloud_protocol::kv::KvBulkRequest) message count as a single write,
 //! because their clients get their responses together.
 //!
 //! Only one entry is in flight at a time. Pipelining two half-sized entries is no faster, even with hundreds of

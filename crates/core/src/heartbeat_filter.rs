@@ -11,10 +11,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use image_cloud_base::id::{MemberId, NodeId};
-use image_cloud_base::protocol::election::Heartbeat;
-use image_cloud_base::protocol::heartbeat_acks::HeartbeatAcks;
-use image_cloud_base::protocol::status::NodeState;
+use image_cloud_protocol::election::Heartbeat;
+use image_cloud_protocol::heartbeat_acks::HeartbeatAcks;
+use image_cloud_protocol::id::{MemberId, NodeId};
+use image_cloud_protocol::status::NodeState;
 
 /// A follower omits repeated heartbeats only if the timeout after which peers suspect it spans this many intervals.
 const MIN_HEARTBEATS_PER_TIMEOUT: u32 = 7;
@@ -153,9 +153,9 @@ impl HeartbeatFilter {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::{LogPosition, NodeLoad, Term};
-    use image_cloud_base::protocol::status::ElectedCoordinator;
-    use image_cloud_base::time::MonotonicTime;
+    use image_cloud_protocol::id::{LogPosition, NodeLoad, Term};
+    use image_cloud_protocol::status::ElectedCoordinator;
+    use image_cloud_protocol::time::MonotonicTime;
 
     use super::*;
 

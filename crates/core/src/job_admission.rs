@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use image_cloud_base::id::{NodeLoad, RequestId};
-use image_cloud_base::load_formula;
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_load::load_formula;
+use image_cloud_protocol::id::{NodeLoad, RequestId};
+use image_cloud_protocol::time::MonotonicTime;
 
 /// The mean job time that is assumed at startup.
 const INITIAL_JOB_TIME: Duration = Duration::from_millis(10);

@@ -1,7 +1,7 @@
 //! The coordinator's job placement: assigns each job to the Active node where it is expected to add the least time.
 //!
 //! A client *announces* its jobs to the coordinator, which picks a node for each one with
-//! [`NodeLoadTable::place`]. [`image_cloud_base::completion_time`] predicts the completion times from two
+//! [`NodeLoadTable::place`]. [`image_cloud_load::completion_time`] predicts the completion times from two
 //! sources:
 //!
 //! - A node's heartbeats *report* its *backlog* (its queued and running jobs) and its speed. Nodes that have not
@@ -29,14 +29,14 @@ mod pending;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use image_cloud_base::completion_time::{Candidate, CompletionModel, ExplainedChoice, JobSize, PlacementReason};
-use image_cloud_base::id::{NodeId, NodeLoad};
-use image_cloud_base::load_formula;
-use image_cloud_base::protocol::load::{JobWork, ServiceTime, WorkReport};
-use image_cloud_base::protocol::placement::{NodeHint, PlacementHints};
-use image_cloud_base::protocol::state_sync::PlacementLoadEntry;
-use image_cloud_base::protocol::status::NodeState;
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_load::completion_time::{Candidate, CompletionModel, ExplainedChoice, JobSize, PlacementReason};
+use image_cloud_load::load_formula;
+use image_cloud_protocol::id::{NodeId, NodeLoad};
+use image_cloud_protocol::load::{JobWork, ServiceTime, WorkReport};
+use image_cloud_protocol::placement::{NodeHint, PlacementHints};
+use image_cloud_protocol::state_sync::PlacementLoadEntry;
+use image_cloud_protocol::status::NodeState;
+use image_cloud_protocol::time::MonotonicTime;
 
 use self::pending::PendingPlacements;
 
@@ -362,7 +362,7 @@ fn is_avoided(hint: &NodeHint, job: JobSize) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::protocol::placement::LinkEstimate;
+    use image_cloud_protocol::placement::LinkEstimate;
 
     use super::*;
 

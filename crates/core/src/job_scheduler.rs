@@ -12,8 +12,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use image_cloud_base::protocol::load::{JobWork, WorkReport};
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::load::{JobWork, WorkReport};
+use image_cloud_protocol::time::MonotonicTime;
 
 /// A job whose upload has taken longer than this does not count toward the backlog, because it may not need a worker
 /// for a long time.

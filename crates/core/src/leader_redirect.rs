@@ -6,8 +6,8 @@
 //! During a leader change there may be no target. The node then holds the request, because the election finishes sooner
 //! than a client could retry.
 
-use image_cloud_base::id::{NodeId, Term};
-use image_cloud_base::protocol::status::ElectedCoordinator;
+use image_cloud_protocol::id::{NodeId, Term};
+use image_cloud_protocol::status::ElectedCoordinator;
 
 /// A node's view of the leader, according to both the election and the local Raft state.
 #[derive(Clone, Copy, Debug)]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::time::MonotonicTime;
 
 /// Hard cap on entries between snapshots, regardless of state size. Each entry costs about 56 bytes of memory and is
 /// read at startup.

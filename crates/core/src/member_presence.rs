@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use image_cloud_base::id::{MemberId, NodeId};
-use image_cloud_base::protocol::event::NodeEventKind;
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::event::NodeEventKind;
+use image_cloud_protocol::id::{MemberId, NodeId};
+use image_cloud_protocol::time::MonotonicTime;
 
 /// A member is present if its last heartbeat arrived within this window.
 pub const PRESENCE_WINDOW: Duration = Duration::from_secs(1);

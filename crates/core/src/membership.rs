@@ -16,12 +16,12 @@ pub mod connection_policy;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use image_cloud_base::id::{MemberId, NodeId};
-use image_cloud_base::protocol::membership::{
+use image_cloud_protocol::id::{MemberId, NodeId};
+use image_cloud_protocol::membership::{
     DEFAULT_CATCH_UP_TIMEOUT_MS, HandshakeNodeStatus, MAX_CATCH_UP_TIMEOUT_MS, MAX_MEMBERS, MemberAddresses,
     MemberRole, MembershipChangeKind, MembershipChangeRequest, format_node_ids, majority,
 };
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 use thiserror::Error;
 
 /// The latest membership in a node's log, which may not be committed yet. [`places`](Self::places) also includes the
@@ -433,9 +433,9 @@ pub fn lost_majority(voters: &BTreeSet<MemberId>, lost: &BTreeSet<MemberId>) -> 
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::{Incarnation, LogPosition, Term};
-    use image_cloud_base::protocol::address::HostAndPort;
-    use image_cloud_base::protocol::membership::format_quorum_loss;
+    use image_cloud_protocol::address::HostAndPort;
+    use image_cloud_protocol::id::{Incarnation, LogPosition, Term};
+    use image_cloud_protocol::membership::format_quorum_loss;
 
     use super::*;
 

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::network_faults::{InvalidLinkFaultError, NetworkLinkFault};
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::network_faults::{InvalidLinkFaultError, NetworkLinkFault};
+use image_cloud_protocol::time::MonotonicTime;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 

@@ -23,10 +23,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::state_sync::StateSyncResponse;
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::state_sync::StateSyncResponse;
+use image_cloud_protocol::status::{ElectedCoordinator, NodeState};
+use image_cloud_protocol::time::MonotonicTime;
 
 /// One node's lifecycle state and recovery progress.
 #[derive(Clone, Debug)]

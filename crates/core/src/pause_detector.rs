@@ -18,7 +18,7 @@
 
 use std::time::Duration;
 
-use image_cloud_base::time::ClockReading;
+use image_cloud_protocol::time::ClockReading;
 
 /// A gap this long between two observations is a pause. It equals a node's request timeout, so a write that has waited
 /// through a pause would have timed out anyway.

@@ -10,8 +10,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use image_cloud_base::protocol::load::{JobWork, ServiceTime};
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::load::{JobWork, ServiceTime};
+use image_cloud_protocol::time::MonotonicTime;
 
 /// The moving averages span at least this many jobs. See [`JobTimeRegression::window_jobs`].
 const MIN_WINDOW_JOBS: u32 = 8;

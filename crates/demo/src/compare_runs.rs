@@ -117,7 +117,7 @@ impl Comparison {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::NodeId;
+    use image_cloud_protocol::id::NodeId;
     use serde_json::{Value, json};
 
     use super::*;

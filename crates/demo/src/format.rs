@@ -1,6 +1,6 @@
 //! Formats numbers and wraps text.
 
-pub use image_cloud_base::units::format::wrap_text;
+pub use image_cloud_protocol::units::format::wrap_text;
 use indicatif::HumanCount;
 
 /// Formats a count with its noun: `1 node`, `3 nodes`.

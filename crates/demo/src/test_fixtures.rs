@@ -3,13 +3,11 @@
 use std::time::Duration;
 
 use clap::{CommandFactory, FromArgMatches};
-use image_cloud_base::id::{Incarnation, LogPosition, MemberId, NodeId, NodeLoad, Term};
-use image_cloud_base::protocol::election::{
-    CampaignKind, CandidateStatus, ElectionCause, ElectionResult, ProbeVerdict,
-};
-use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_client::JobPlacementSource;
+use image_cloud_protocol::election::{CampaignKind, CandidateStatus, ElectionCause, ElectionResult, ProbeVerdict};
+use image_cloud_protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_protocol::id::{Incarnation, LogPosition, MemberId, NodeId, NodeLoad, Term};
+use image_cloud_protocol::status::{ElectedCoordinator, NodeState};
 
 use crate::analyze::failure::NodeFailureReport;
 use crate::analyze::report::{LoadTestReport, ReportAdditions, RunReport};

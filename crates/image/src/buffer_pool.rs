@@ -1,6 +1,7 @@
 //! Reuses the large buffers of image operations.
 
-use image_cloud_base::buffers::{self, FreeList};
+use crate::buffers;
+use crate::buffers::FreeList;
 
 /// A pool hands out a buffer only if it is at most this many times as large as requested.
 const MAX_OVERSIZE_FACTOR: usize = 4;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use crate::error::ImageError;
-pub use image_cloud_base::id::{ClusterId, ImageNonce, KeyId, UserId};
+pub use image_cloud_protocol::id::{ClusterId, ImageNonce, KeyId, UserId};
 
 /// The key with which a cluster wraps data keys. `Debug` output shows only the key ID.
 #[derive(Clone, PartialEq, Eq)]

@@ -3,9 +3,9 @@
 //! *Labeling* embeds user names and a quota in the pixels of an image, the *carrier*. *Sealing* encrypts an image. In
 //! the variant names, "locked" and "sealed" both mean encrypted.
 
-use image_cloud_base::id::KeyId;
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
-use image_cloud_base::units::format::format_size;
+use image_cloud_protocol::id::KeyId;
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::units::format::format_size;
 use thiserror::Error;
 
 use crate::file_format::ImageFileFormat;

@@ -1,6 +1,6 @@
 //! The image operations that a node can perform.
 
-use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
+use image_cloud_protocol::job::{ImageLabel, SealedImageEncoding};
 
 use crate::seal_header::ImageAccessTerms;
 

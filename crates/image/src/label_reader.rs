@@ -3,7 +3,7 @@
 use std::io::Cursor;
 use std::slice::ChunksExact;
 
-use image_cloud_base::protocol::job::ImageLabel;
+use image_cloud_protocol::job::ImageLabel;
 use png::Info;
 
 use crate::decode::{DecodedImage, corruption_error, png_decoder};

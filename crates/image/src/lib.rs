@@ -65,6 +65,7 @@
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 pub mod buffer_pool;
+pub mod buffers;
 mod carrier;
 mod carrier_layout;
 mod cluster_keys;

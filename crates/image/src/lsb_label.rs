@@ -4,7 +4,7 @@
 //! A *sample* is the value of one channel of one pixel. The color samples of opaque pixels are *usable*: each carries
 //! one bit.
 
-use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
+use image_cloud_protocol::job::{ImageLabel, SealedImageEncoding};
 use png::{Compression, Encoder, EncodingError, Filter, chunk};
 use serde::Serialize;
 

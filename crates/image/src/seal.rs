@@ -7,7 +7,7 @@
 //! header and the ciphertext.
 
 use aws_lc_rs::aead::Aad;
-use image_cloud_base::protocol::job::SealedImageEncoding;
+use image_cloud_protocol::job::SealedImageEncoding;
 
 use crate::buffer_pool::BufferPool;
 use crate::carrier::plan_layout;

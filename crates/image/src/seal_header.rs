@@ -29,13 +29,13 @@ use std::fmt;
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use aws_lc_rs::hkdf::{self, HKDF_SHA256, Salt};
-use image_cloud_base::id::ImageId;
+use image_cloud_protocol::id::ImageId;
 use serde::Serialize;
 
 use crate::cluster_keys::{ClusterId, ClusterKey, ImageNonce, KeyId, KeyRing, UserId};
 use crate::error::ImageError;
 use crate::limits::ImageSizeLimits;
-pub use image_cloud_base::protocol::rights::MAX_RIGHTS;
+pub use image_cloud_protocol::rights::MAX_RIGHTS;
 
 /// The format version that this crate reads and writes.
 pub(crate) const FORMAT_VERSION: u8 = 1;

@@ -4,7 +4,7 @@
 //! *native* file, which is exactly as this crate wrote it, takes a fast path. Any other file is fully decoded.
 
 use aws_lc_rs::aead::Aad;
-use image_cloud_base::protocol::job::SealedImageEncoding;
+use image_cloud_protocol::job::SealedImageEncoding;
 use serde::Serialize;
 
 use crate::buffer_pool::BufferPool;

@@ -4,14 +4,14 @@
 //! the Bully messages, `vacancy` names the leader that is suspected to have failed, and a `standing` is one node's load
 //! and status.
 
-use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::election::{CampaignKind, CandidateStatus, ElectionMessage, ProbeVerdict};
-use image_cloud_base::units::format::format_list;
 use image_cloud_node::raft::messages::{
     AppendRequest, AppendResponse, RaftRequestEnvelope, RaftRpcRequest, RaftRpcResponse, RequestVoteRequest,
     RequestVoteResponse,
 };
 use image_cloud_node::raft::types::LogId;
+use image_cloud_protocol::codec;
+use image_cloud_protocol::election::{CampaignKind, CandidateStatus, ElectionMessage, ProbeVerdict};
+use image_cloud_protocol::units::format::format_list;
 use serde::Serialize;
 use sim::raft_cluster::SimMessageBody;
 

@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::election::{CampaignKind, ElectionMessage};
-use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_core::election::{self, ElectionRule};
 use image_cloud_core::failure_detector;
 use image_cloud_node::actor::node_core::NodeCoreEffect;
+use image_cloud_protocol::election::{CampaignKind, ElectionMessage};
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::status::ElectedCoordinator;
 use openraft::AsyncRuntime;
 use serde::Serialize;
 use sim::disk::FsyncMode;

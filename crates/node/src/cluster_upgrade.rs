@@ -25,12 +25,12 @@
 use std::time::Duration;
 
 use image_cloud_base::config::max_supported_version;
-use image_cloud_base::id::{LogPosition, NodeId};
-use image_cloud_base::protocol::backup::RecordCounts;
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::membership::MemberAddresses;
-use image_cloud_base::protocol::peer_frame::VersionMismatchError;
 use image_cloud_core::election::RaftView;
+use image_cloud_protocol::backup::RecordCounts;
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::id::{LogPosition, NodeId};
+use image_cloud_protocol::membership::MemberAddresses;
+use image_cloud_protocol::peer_frame::VersionMismatchError;
 use thiserror::Error;
 
 use crate::panic_injection::{panic_if_requested, take_failure_request};
@@ -230,7 +230,7 @@ async fn raise_to_common_version(raft: &RaftNode, peers: &PeerPool) -> Result<()
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::Term;
+    use image_cloud_protocol::id::Term;
 
     use super::*;
 

@@ -18,14 +18,14 @@ use std::sync::atomic::{AtomicU16, Ordering};
 
 use image_cloud_base::config::max_supported_version;
 use image_cloud_base::fs::{Staging, create_private_directory, replace_file, sync_parent_directory};
-use image_cloud_base::id::{Incarnation, MemberId, NodeId};
 use image_cloud_base::platform::fs::{
     OPEN_FILES_PREVENT_DIRECTORY_RENAME, PRIVATE_DIRECTORY_MODE, exchange, is_displaced, is_file_manager_metadata,
     remove_dir_all, rename, restrict_hint,
 };
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::log_tail::LogTail;
-use image_cloud_base::protocol::status::StaleData;
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::id::{Incarnation, MemberId, NodeId};
+use image_cloud_protocol::log_tail::LogTail;
+use image_cloud_protocol::status::StaleData;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -524,8 +524,8 @@ fn write_identity(path: &Path, MemberId { node, incarnation }: MemberId, format:
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::{LogPosition, Term};
     use image_cloud_base::platform::fs::{path_mode, set_mode};
+    use image_cloud_protocol::id::{LogPosition, Term};
 
     use super::*;
 

@@ -23,9 +23,9 @@ use std::sync::{Arc, LazyLock, Weak};
 use std::thread;
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
 use image_cloud_base::time::now_with_sleep;
 use image_cloud_core::pause_detector::{Arrival, PauseDetector, PauseEvent};
+use image_cloud_protocol::id::NodeId;
 use parking_lot::Mutex;
 
 /// The length of a listener's accept queue.

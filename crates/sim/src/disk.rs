@@ -10,9 +10,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::runtime::SimRuntime;
-use image_cloud_base::time::MonotonicTime;
 use image_cloud_node::raft::snapshot::{SnapshotStore, StoredSnapshot};
 use image_cloud_node::raft::types::{Entry, LogId, TypeConfig, Vote};
+use image_cloud_protocol::time::MonotonicTime;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{AsyncRuntime, OptionalSend};
 use rand::rngs::SmallRng;

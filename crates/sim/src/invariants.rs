@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use image_cloud_base::id::MemberId;
 use image_cloud_node::raft::state_machine::AppliedState;
 use image_cloud_node::raft::types::{Entry, LogId};
+use image_cloud_protocol::id::MemberId;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RaftInvariant {

@@ -14,15 +14,15 @@ use crate::runtime::SimRuntime;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::ledger::{
-    KvOperation, KvPrecondition, LedgerCommandResult, LedgerWriteCommand, VersionedKeyValue,
-};
-use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::leader_redirect::KnownLeader;
 use image_cloud_node::raft::forward_to_leader::ForwardingHost;
 use image_cloud_node::raft::handle::RaftGroup;
 use image_cloud_node::raft::types::log_position;
+use image_cloud_protocol::id::RequestId;
+use image_cloud_protocol::ledger::{
+    KvOperation, KvPrecondition, LedgerCommandResult, LedgerWriteCommand, VersionedKeyValue,
+};
+use image_cloud_protocol::time::MonotonicTime;
 use openraft::AsyncRuntime;
 use rand::RngExt;
 use rand::rngs::SmallRng;

@@ -9,18 +9,19 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use image_cloud_base::config::secrets::AdminToken;
-use image_cloud_base::id::{NodeId, RequestId};
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
-use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::kv::{self, KvAtomicBatch, KvWriteResponse, StateHashResponse};
-use image_cloud_base::protocol::membership::PEER_PORT_OFFSET;
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::state_sync::{STOP_COMMAND, SimulateFailureRequest};
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus};
 use image_cloud_base::time::now;
 use image_cloud_client::node_runner::{find_free_addresses, find_free_addresses_with_offset};
 use image_cloud_client::{ClientError, Cluster};
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_protocol::id::{NodeId, RequestId};
+use image_cloud_protocol::job::route;
+use image_cloud_protocol::kv;
+use image_cloud_protocol::kv::{KvAtomicBatch, KvWriteResponse, StateHashResponse};
+use image_cloud_protocol::membership::PEER_PORT_OFFSET;
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::state_sync::{STOP_COMMAND, SimulateFailureRequest};
+use image_cloud_protocol::status::{ElectedCoordinator, NodeState, NodeStatus};
 
 use crate::config::with_test_defaults;
 use crate::program::{CommandOutcome, Process, Program};

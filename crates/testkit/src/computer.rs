@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 
-use image_cloud_base::protocol::join::CODE_PREFIX;
+use image_cloud_protocol::join::CODE_PREFIX;
 
 use crate::binary_paths::binary;
 use crate::namespaces::{command_on, ip};

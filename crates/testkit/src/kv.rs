@@ -2,10 +2,10 @@
 
 use std::process::Output;
 
-use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation};
-use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_client::{ClientError, ClientSettings, Cluster};
+use image_cloud_protocol::id::RequestId;
+use image_cloud_protocol::kv::{KvAtomicBatch, KvBatchOperation};
+use image_cloud_protocol::problem_details::ProblemCode;
 
 use crate::TestCluster;
 use crate::program::Program;

@@ -8,13 +8,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::kv::{
-    KvAtomicBatch, KvBatchOperation, KvBulkItemResult, KvBulkRequestItem, KvItem, KvWriteResponse,
-};
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::time;
 use image_cloud_client::{ClientError, ClientSettings, Cluster, NodeRequestError, ReadConsistency};
+use image_cloud_protocol::id::RequestId;
+use image_cloud_protocol::kv::{
+    KvAtomicBatch, KvBatchOperation, KvBulkItemResult, KvBulkRequestItem, KvItem, KvWriteResponse,
+};
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use sim::history::{

@@ -6,12 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::job::SealedImageEncoding;
-use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation};
-use image_cloud_base::protocol::membership::{MemberList, MemberRole};
 use image_cloud_base::time;
 use image_cloud_client::{ClientSettings, Cluster, Job, JobSpec, ReadConsistency};
+use image_cloud_protocol::id::RequestId;
+use image_cloud_protocol::job::SealedImageEncoding;
+use image_cloud_protocol::kv::{KvAtomicBatch, KvBatchOperation};
+use image_cloud_protocol::membership::{MemberList, MemberRole};
 use tokio::task::JoinHandle;
 
 use crate::files::copy_dir;

@@ -2,11 +2,11 @@
 
 use std::fs;
 
-use image_cloud_base::protocol::inbox::{InboxRequest, UserPresence};
 use image_cloud_client::keystore::KeyStore;
 use image_cloud_client::sharing::UserSession;
 use image_cloud_client::{ClientSettings, Cluster, SealedImageFile};
 use image_cloud_image::ImageSizeLimits;
+use image_cloud_protocol::inbox::{InboxRequest, UserPresence};
 
 use crate::SharingFixture;
 use crate::program::Process;

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use image_cloud_base::id::{ImageId, RequestId};
 use image_cloud_base::identity::{BlobKey, ShareLinkSecret};
-use image_cloud_base::protocol::problem_details::ProblemDetails;
-use image_cloud_base::protocol::share_links::{ShareLinkViewRequest, ShareLinkViewResponse, ShareLinkVisitorInfo};
+use image_cloud_protocol::id::{ImageId, RequestId};
+use image_cloud_protocol::problem_details::ProblemDetails;
+use image_cloud_protocol::share_links::{ShareLinkViewRequest, ShareLinkViewResponse, ShareLinkVisitorInfo};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 

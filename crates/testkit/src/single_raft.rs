@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use image_cloud_base::id::MemberId;
-use image_cloud_base::protocol::election::CampaignKind;
-use image_cloud_base::protocol::ledger::LedgerWriteCommand;
-use image_cloud_base::protocol::membership::MemberAddresses;
-use image_cloud_base::protocol::peer_frame::RaftConnectionKind;
 use image_cloud_base::time::now;
 use image_cloud_node::raft::error::ElectionCampaignError;
 use image_cloud_node::raft::{ProposeError, RaftConfig, RaftNode, RaftTransport, TransportError};
+use image_cloud_protocol::election::CampaignKind;
+use image_cloud_protocol::id::MemberId;
+use image_cloud_protocol::ledger::LedgerWriteCommand;
+use image_cloud_protocol::membership::MemberAddresses;
+use image_cloud_protocol::peer_frame::RaftConnectionKind;
 
 use crate::wait::{WAIT_TIMEOUT, wait_for};
 

@@ -5,20 +5,20 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use image_cloud_base::id::{ClusterId, ImageId, RequestId, UserId};
 use image_cloud_base::identity::{
     self, AuthorizationHeader, HpkeBinding, SignedRequestFields, UserPrivateKeys, ViewKey,
 };
-use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
-use image_cloud_base::protocol::rights::ImageRightsAction;
-use image_cloud_base::protocol::sharing_api::{
+use image_cloud_base::time;
+use image_cloud_image::{self as image, DataKey, ImageSizeLimits};
+use image_cloud_protocol::codec;
+use image_cloud_protocol::id::{ClusterId, ImageId, RequestId, UserId};
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::rights::ImageRightsAction;
+use image_cloud_protocol::sharing_api::{
     ClusterIdentityResponse, ImageRightsActionRequest, ImageRightsActionResponse, ImageRightsLookupRequest,
     RegisterUserRequest, RightsInfo, UserChangeResponse, route,
 };
-use image_cloud_base::protocol::user::{BodyHash, UnixMillis};
-use image_cloud_base::time;
-use image_cloud_image::{self as image, DataKey, ImageSizeLimits};
+use image_cloud_protocol::user::{BodyHash, UnixMillis};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

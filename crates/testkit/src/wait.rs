@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::time::now;
+use image_cloud_protocol::time::MonotonicTime;
 
 /// Default timeout for a condition, generous enough for a busy machine.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);

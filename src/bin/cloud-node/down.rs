@@ -5,12 +5,11 @@
 use std::path::Path;
 
 use image_cloud_base::cli::print_error;
-use image_cloud_base::diagnostic;
-use image_cloud_base::exit_code;
-use image_cloud_base::id::NodeId;
 use image_cloud_base::terminal::one_line;
+use image_cloud_base::{diagnostic, exit_code};
 use image_cloud_client::node_runner::control_socket::{self, RunnerControlRequest};
 use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster};
+use image_cloud_protocol::id::NodeId;
 use tokio::runtime;
 
 use crate::generated_settings::apply_edits;

@@ -7,8 +7,8 @@ use clap::{ArgMatches, Args, Command};
 use image_cloud_base::cli::exit_with_parser_message;
 use image_cloud_base::config::ConfigError;
 use image_cloud_base::config::env::{EnvOverrides, LOG_LEVEL, NODE_ID, PEERS_JSON, PORT};
-use image_cloud_base::id::NodeId;
 use image_cloud_node::daemon::is_rust_log_set;
+use image_cloud_protocol::id::NodeId;
 use log::LevelFilter;
 
 use crate::node_args::NodeArguments;

@@ -3,9 +3,9 @@
 use image_cloud_base::cli::print_warning;
 use image_cloud_base::diagnostic;
 use image_cloud_base::terminal::one_line;
-use image_cloud_base::units::format::format_list;
 use image_cloud_client::node_runner::control_socket::{compare_build, with_suspension_warning};
 use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster, SettingsMerge};
+use image_cloud_protocol::units::format::format_list;
 use tokio::runtime;
 
 use crate::local_cluster::ClusterPathArguments;

@@ -10,22 +10,21 @@ use std::time::Duration;
 
 use image_cloud_base::cli::{fit_terminal, print_error};
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode, JoinStage, JoinedNode};
-use image_cloud_base::diagnostic;
-use image_cloud_base::exit_code;
-use image_cloud_base::id::NodeId;
 use image_cloud_base::output::{flush_queues, write_diagnostic, write_result};
 use image_cloud_base::platform::console::{STDERR_PATH, is_stdout};
 use image_cloud_base::platform::net::is_local;
-use image_cloud_base::protocol::join::PastedCode;
 use image_cloud_base::terminal::{StandardStream, one_line};
-use image_cloud_base::units::format::{format_duration, pluralize};
-use image_cloud_base::units::parse::parse_duration;
+use image_cloud_base::{diagnostic, exit_code};
 use image_cloud_client::joining::read_code::read_code;
 use image_cloud_client::joining::{self, ExistingData, JoinError, NodeLocation};
 use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster};
 use image_cloud_node::admin::NodeError;
 use image_cloud_node::admin::start_over::StoppedCluster;
 use image_cloud_node::transport::lan_addresses::plausible_addresses;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::join::PastedCode;
+use image_cloud_protocol::units::format::{format_duration, pluralize};
+use image_cloud_protocol::units::parse::parse_duration;
 
 use crate::local_cluster::ClusterPathArguments;
 

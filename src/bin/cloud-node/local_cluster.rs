@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use image_cloud_base::diagnostic;
-use image_cloud_base::id::NodeId;
 use image_cloud_client::node_runner::control_socket::{self, RunnerControlRequest};
 use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster};
 use image_cloud_client::{ClientCredentials, ClientSettings, Cluster, NodeAddress};
 use image_cloud_node::admin::NodeError;
+use image_cloud_protocol::id::NodeId;
 use tokio::runtime;
 
 /// Paths that select the cluster.

@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
-use image_cloud_base::protocol::log_tail::MAX_ENTRIES;
 use image_cloud_base::terminal::terminal_width;
-use image_cloud_base::units::parse::integer_parser;
 use image_cloud_client::observe::RaftLogComparison;
 use image_cloud_node::admin::NodeError;
 use image_cloud_node::data_dir::DataDir;
+use image_cloud_protocol::log_tail::MAX_ENTRIES;
+use image_cloud_protocol::units::parse::integer_parser;
 
 #[derive(clap::Args)]
 #[command(after_help = "\

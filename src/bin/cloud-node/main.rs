@@ -36,7 +36,6 @@ use image_cloud_base::config::data_lock::DataLock;
 use image_cloud_base::config::secrets::bundles::BundleAction;
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode, parse_with_command, with_tilde_expansion};
 use image_cloud_base::exit_code;
-use image_cloud_base::id::{KeyId, NodeId};
 use image_cloud_base::output::print_result;
 use image_cloud_client::joining::JoinError;
 use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster};
@@ -44,6 +43,7 @@ use image_cloud_node::admin::key_command::{self, ClusterKeyLocation};
 use image_cloud_node::admin::reset::{reset, reset_all};
 use image_cloud_node::admin::{NodeError, init};
 use image_cloud_node::daemon::init_command_logging;
+use image_cloud_protocol::id::{KeyId, NodeId};
 
 use local_cluster::{ClusterPathArguments, NodeSelector};
 

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use image_cloud_base::config::ElectionStrategyName;
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::address::HostAndPort;
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::id::NodeId;
 
 use crate::lan::ServeLanArgument;
 

@@ -11,19 +11,18 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use image_cloud_base::cli::{print_error, print_warning, split_hints};
-use image_cloud_base::diagnostic;
-use image_cloud_base::exit_code;
-use image_cloud_base::id::NodeId;
 use image_cloud_base::output::print_result;
-use image_cloud_base::protocol::blobs::BlobStatus;
 use image_cloud_base::time::now;
-use image_cloud_base::units::format::pluralize;
-use image_cloud_base::units::parse::parse_duration;
+use image_cloud_base::{diagnostic, exit_code};
 use image_cloud_client::node_runner::control_socket::{self, RunnerControlRequest};
 use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster};
 use image_cloud_client::observe::{ClusterOverview, describe_blob_progress};
 use image_cloud_client::selection::{ClusterOptions, OWN_CLUSTER_ADVICE, OtherUser};
 use image_cloud_client::{ClientError, Cluster, NodeRequestError};
+use image_cloud_protocol::blobs::BlobStatus;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::units::format::pluralize;
+use image_cloud_protocol::units::parse::parse_duration;
 use tokio::time::{sleep, timeout};
 
 use crate::local_cluster::{ClusterPathArguments, NodeSelector, cluster_with_runtime};

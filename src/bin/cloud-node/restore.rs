@@ -14,8 +14,6 @@ use image_cloud_base::cli::{ShellSyntax, print_warning};
 use image_cloud_base::config::data_lock::DataLock;
 use image_cloud_base::config::secrets::{ADMIN_TOKEN_FILE, SecretDirectory, is_bundle};
 use image_cloud_base::config::{ClusterConfig, JoinStage, JoinedNode};
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_base::terminal::one_line;
 use image_cloud_client::api::RunningNode;
 use image_cloud_client::node_runner::SelectedCluster;
@@ -24,6 +22,8 @@ use image_cloud_node::admin::NodeError;
 use image_cloud_node::admin::restore::{DisasterRecoveryPlan, check_backup, restore_images_only};
 use image_cloud_node::admin::restore_error::DisasterRecoveryError;
 use image_cloud_node::admin::restore_images::{BackupImageReport, ImageRestoreOptions};
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::membership::MemberAddresses;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 
 use crate::local_cluster::ClusterPathArguments;

@@ -6,14 +6,14 @@
 
 use clap::ArgMatches;
 use image_cloud_base::config::{ClusterConfig, ConfigError, ConfiguredNode, HttpTlsMode, JoinStage, JoinedNode};
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_client::node_runner::{LinkAddress, SelectedCluster};
 use image_cloud_client::selection::record_start;
 use image_cloud_core::election::BootstrapMode;
 use image_cloud_node::admin::NodeError;
 use image_cloud_node::daemon::{NodeOptions, RoamingOptions, init_logging};
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::membership::MemberAddresses;
 
 use crate::env_args::ArgsWithEnv;
 use crate::join;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use image_cloud_base::id::Incarnation;
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::time::now;
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::id::Incarnation;
 use serde_json::{Value, json};
 use testkit::{TestCluster, wait_for};
 

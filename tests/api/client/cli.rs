@@ -5,10 +5,10 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use image_cloud_base::config::secrets;
-use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::time::now;
 use image_cloud_image::{BufferPool, ClusterId, ClusterKey, DataKey, ImageNonce, ImageSizeLimits, SealKeys};
+use image_cloud_protocol::job::{ImageLabel, SealedImageEncoding};
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 use serde_json::json;
 use testkit::files::with_forward_slashes;
 use testkit::program::{CommandOutcome, Program, quote};
@@ -438,7 +438,7 @@ fn watched_status_succeeds_on_ctrl_c_but_not_on_sigterm() {
 fn decrypt_requires_cluster_key_and_inspect_shows_only_public_fields() {
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name);
-    let key = secrets::load_or_create(&path("cluster"), image_cloud_base::id::NodeId(1)).unwrap().cluster_key;
+    let key = secrets::load_or_create(&path("cluster"), image_cloud_protocol::id::NodeId(1)).unwrap().cluster_key;
     let original = small_png();
     let keys = SealKeys {
         cluster_key: ClusterKey::new(key.0),
@@ -465,7 +465,7 @@ fn decrypt_requires_cluster_key_and_inspect_shows_only_public_fields() {
     let (_, table, _) = run(directory.path(), &[], &["inspect", "sealed.png"]);
     assert!(table.contains("payload bytes") && !table.contains("cat.png"), "{table}");
 
-    let other_key = secrets::load_or_create(&path("other"), image_cloud_base::id::NodeId(1)).unwrap().cluster_key;
+    let other_key = secrets::load_or_create(&path("other"), image_cloud_protocol::id::NodeId(1)).unwrap().cluster_key;
     assert_ne!(other_key, key);
     let exit_code = |arguments: &[&str]| run(directory.path(), &[], arguments).0;
     assert_eq!(exit_code(&["decrypt", "sealed.png", "--cluster-key", "other/cluster.key"]), 5);

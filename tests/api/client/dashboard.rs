@@ -4,9 +4,6 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use futures::{FutureExt, StreamExt, stream};
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::load::{AddLoadRequest, AddedLoad};
-use image_cloud_base::protocol::network_faults::NetworkLinkFault;
 use image_cloud_client::web::dashboard::fault_buttons::{
     ButtonAction, DashboardButtonSet, FaultButtonOutcome, FaultButtonPress, KillNodeFn,
 };
@@ -17,6 +14,9 @@ use image_cloud_client::web::dashboard::run_totals::RunTotals;
 use image_cloud_client::web::dashboard::view_model::DashboardFrame;
 use image_cloud_client::web::dashboard::{DashboardServer, open_for_run, open_replay};
 use image_cloud_client::{Cluster, NodeAddress};
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::load::{AddLoadRequest, AddedLoad};
+use image_cloud_protocol::network_faults::NetworkLinkFault;
 use serde_json::{Value, json};
 use testkit::{TestCluster, ld_preload};
 

@@ -1,7 +1,7 @@
 //! Tests how the client merges the nodes' election histories.
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::load::{CandidateLoadParts, LoadParts};
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::load::{CandidateLoadParts, LoadParts};
 use serde_json::{Value, json};
 
 use super::fake_node::FakeNode;

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use image_cloud_base::id::{ClusterId, NodeId, RequestId};
-use image_cloud_base::protocol::load::{JobWork, ServiceTime, WorkReport};
-use image_cloud_base::protocol::placement::NodeReport;
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_client::api::follow_members;
 use image_cloud_client::jobs::PlacementPolicy;
 use image_cloud_client::{ClientSettings, Cluster, Job, JobPlacementSource, UserRequestSigner};
+use image_cloud_protocol::id::{ClusterId, NodeId, RequestId};
+use image_cloud_protocol::load::{JobWork, ServiceTime, WorkReport};
+use image_cloud_protocol::placement::NodeReport;
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 use testkit::wait::wait_for;
 
 use super::fake_node::{FakeAnnounceBehavior, FakeNode, FakeUploadBehavior, fake_output};

@@ -8,24 +8,22 @@ use std::time::Duration;
 
 use actix_web::dev::ServerHandle;
 use actix_web::{App, HttpRequest, HttpResponse, HttpServer, web};
-use image_cloud_base::id::{ClusterId, Incarnation, LogPosition, NodeId, NodeLoad, RequestId, Term};
-use image_cloud_base::protocol::blobs::{BlobRef, FileHash, route as blob_route};
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
-use image_cloud_base::protocol::job::{EncryptionResponse, JobAnnouncementBatch, route};
-use image_cloud_base::protocol::kv::{KvItem, KvListResponse, StateHashResponse, route as kv_route};
-use image_cloud_base::protocol::ledger::{LedgerTime, VersionedKeyValue};
-use image_cloud_base::protocol::load::{AddLoadRequest, AddedLoad};
-use image_cloud_base::protocol::network_faults::NetworkLinkFault;
-use image_cloud_base::protocol::placement::NodeReport;
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
-use image_cloud_base::protocol::sharing_api::route as sharing_route;
-use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
-use image_cloud_base::protocol::status::{
-    ElectedCoordinator, NodeResources, NodeState, NodeStatus, PeerStatus, RaftRole,
-};
-use image_cloud_base::protocol::upload_progress::{UPLOAD_ID, UPLOAD_REPORT, UploadReport};
 use image_cloud_client::NodeAddress;
+use image_cloud_protocol::blobs::{BlobRef, FileHash, route as blob_route};
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_protocol::id::{ClusterId, Incarnation, LogPosition, NodeId, NodeLoad, RequestId, Term};
+use image_cloud_protocol::job::{EncryptionResponse, JobAnnouncementBatch, route};
+use image_cloud_protocol::kv::{KvItem, KvListResponse, StateHashResponse, route as kv_route};
+use image_cloud_protocol::ledger::{LedgerTime, VersionedKeyValue};
+use image_cloud_protocol::load::{AddLoadRequest, AddedLoad};
+use image_cloud_protocol::network_faults::NetworkLinkFault;
+use image_cloud_protocol::placement::NodeReport;
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::sharing_api::route as sharing_route;
+use image_cloud_protocol::state_sync::SimulateFailureRequest;
+use image_cloud_protocol::status::{ElectedCoordinator, NodeResources, NodeState, NodeStatus, PeerStatus, RaftRole};
+use image_cloud_protocol::upload_progress::{UPLOAD_ID, UPLOAD_REPORT, UploadReport};
 
 /// How the node responds to job announcements.
 #[derive(Clone, Debug)]

@@ -5,11 +5,11 @@ use std::io::Cursor;
 use std::path::Path;
 
 use image_cloud_base::config::secrets;
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
 use image_cloud_image::{
     BufferPool, ClusterId, ClusterKey, DataKey, ImageNonce, ImageSizeLimits, SealKeys, SealOptions, UserId,
 };
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::job::{ImageLabel, SealedImageEncoding};
 use testkit::files::with_forward_slashes;
 use testkit::test_png;
 

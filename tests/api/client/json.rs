@@ -1,6 +1,6 @@
 //! Tests the global `--json` flag of the `client` binary.
 
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 use serde_json::{Value, json};
 use testkit::files::with_forward_slashes;
 use testkit::{SharingFixture, test_png};

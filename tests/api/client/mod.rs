@@ -21,16 +21,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use image_cloud_base::id::{NodeId, RequestId};
-use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
-use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation, KvWatchEvent};
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
-use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::now;
 use image_cloud_client::{
     ClientError, ClientSettings, Cluster, Job, JobOutput, JobPlacementSource, JobSpec, NodeAddress, NodeRequestError,
     ReadConsistency, SimulatedFailureTarget,
 };
+use image_cloud_protocol::id::{NodeId, RequestId};
+use image_cloud_protocol::job::{ImageLabel, SealedImageEncoding};
+use image_cloud_protocol::kv::{KvAtomicBatch, KvBatchOperation, KvWatchEvent};
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::status::NodeState;
 use testkit::wait::{WAIT_TIMEOUT, wait_for};
 
 use fake_node::{FakeAnnounceBehavior, FakeNode, FakeUploadBehavior, fake_output};

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use futures::future::{LocalBoxFuture, join_all};
 use futures::{FutureExt, TryFutureExt};
-use image_cloud_base::id::{ClusterId, ImageId, RequestId};
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
-use image_cloud_base::protocol::rights::ImageRightsAction;
 use image_cloud_client::{ClientError, ClientSettings, Cluster, UserRequestSigner};
+use image_cloud_protocol::id::{ClusterId, ImageId, RequestId};
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::rights::ImageRightsAction;
 
 use super::{SEED, http_response, start_canned_node, unreachable_address};
 

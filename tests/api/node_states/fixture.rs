@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use image_cloud_base::id::ClusterId;
 use image_cloud_base::identity::UserPrivateKeys;
-use image_cloud_base::protocol::event::NodeEventKind;
-use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::status::{NodeState, NodeStatus};
-use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::time::now;
+use image_cloud_protocol::event::NodeEventKind;
+use image_cloud_protocol::id::ClusterId;
+use image_cloud_protocol::job::route;
+use image_cloud_protocol::status::{NodeState, NodeStatus};
+use image_cloud_protocol::time::MonotonicTime;
 use reqwest::redirect::Policy;
 use serde_json::json;
 use testkit::users::{TestUser, read_header};

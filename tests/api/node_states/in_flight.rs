@@ -1,7 +1,7 @@
 //! Requests that start on an Active node and are still open when its state changes.
 
-use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::kv::route as kv;
+use image_cloud_protocol::job::route;
+use image_cloud_protocol::kv::route as kv;
 use testkit::{WAIT_TIMEOUT, test_png, wait_for};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

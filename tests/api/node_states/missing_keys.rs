@@ -3,8 +3,8 @@
 use std::fs;
 
 use image_cloud_base::config::secrets::key_ring::OLD_KEYS_FILE;
-use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::job::route;
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 use testkit::files::copy_dir;
 use testkit::{RELAXED_TIMINGS, TestCluster, http, wait_for};
 

@@ -15,10 +15,10 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use futures::{StreamExt, stream};
-use image_cloud_base::protocol::job::{EncryptionResponse, route};
-use image_cloud_base::protocol::placement::NodeReport;
-use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::now;
+use image_cloud_protocol::job::{EncryptionResponse, route};
+use image_cloud_protocol::placement::NodeReport;
+use image_cloud_protocol::status::NodeState;
 use serde_json::{Value, json};
 use testkit::WAIT_TIMEOUT;
 

@@ -5,9 +5,9 @@
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use image_cloud_base::protocol::job::route::REQUEST_ID;
-use image_cloud_base::protocol::membership::SHARE_LINK_PORT_OFFSET;
 use image_cloud_base::time::unix_millis;
+use image_cloud_protocol::job::route::REQUEST_ID;
+use image_cloud_protocol::membership::SHARE_LINK_PORT_OFFSET;
 use reqwest::RequestBuilder;
 use serde_json::{Value, json};
 use testkit::test_png;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use image_cloud_base::protocol::blobs::route::BLOBS;
-use image_cloud_base::protocol::inbox::route::{INBOX, RELAY};
+use image_cloud_protocol::blobs::route::BLOBS;
+use image_cloud_protocol::inbox::route::{INBOX, RELAY};
 use reqwest::{RequestBuilder, Response, Upgraded};
 use serde_json::{Value, json};
 use testkit::users::{TestUser, read_header, unique_request_id};

@@ -2,13 +2,13 @@
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use image_cloud_base::protocol::blobs::FileHash;
-use image_cloud_base::protocol::inbox::route::INBOX;
-use image_cloud_base::protocol::inbox::{InboxPage, InboxRequest, InboxResponse};
-use image_cloud_base::protocol::job::route::{EVENTS, FAIL, LOAD, LOG};
-use image_cloud_base::protocol::kv::route::KV;
-use image_cloud_base::protocol::sharing_api::UserList;
-use image_cloud_base::protocol::sharing_api::route::{INVITATIONS, USERS};
+use image_cloud_protocol::blobs::FileHash;
+use image_cloud_protocol::inbox::route::INBOX;
+use image_cloud_protocol::inbox::{InboxPage, InboxRequest, InboxResponse};
+use image_cloud_protocol::job::route::{EVENTS, FAIL, LOAD, LOG};
+use image_cloud_protocol::kv::route::KV;
+use image_cloud_protocol::sharing_api::UserList;
+use image_cloud_protocol::sharing_api::route::{INVITATIONS, USERS};
 use serde_json::{Value, json};
 use testkit::users::{TestUser, read_header, unique_request_id};
 use testkit::{TestCluster, test_png};

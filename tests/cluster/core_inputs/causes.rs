@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use image_cloud_base::protocol::election::ElectionCause;
-use image_cloud_base::protocol::event::NodeEventKind;
-use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_base::time::now;
+use image_cloud_protocol::election::ElectionCause;
+use image_cloud_protocol::event::NodeEventKind;
+use image_cloud_protocol::status::ElectedCoordinator;
 use testkit::nemesis::{set_drop_large, set_sync_delay};
 use testkit::{TestCluster, wait_for};
 

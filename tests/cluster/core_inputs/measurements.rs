@@ -1,9 +1,9 @@
 //! The values in ticks and heartbeats. Most only tune a timeout or an estimate, so the checks match their `Debug` text
 //! in the trace log. That shows what reaches the core, but not how the core uses it.
 
-use image_cloud_base::id::NodeLoad;
-use image_cloud_base::protocol::job::{EncryptionResponse, route};
-use image_cloud_base::protocol::status::RaftRole;
+use image_cloud_protocol::id::NodeLoad;
+use image_cloud_protocol::job::{EncryptionResponse, route};
+use image_cloud_protocol::status::RaftRole;
 use serde_json::json;
 use testkit::nemesis::clock_skew::ClockSkewInjector;
 use testkit::users::unique_request_id;

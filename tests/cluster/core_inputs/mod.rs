@@ -8,8 +8,8 @@ mod measurements;
 
 use std::time::Duration;
 
-use image_cloud_base::protocol::kv::route;
-use image_cloud_base::protocol::status::ElectedCoordinator;
+use image_cloud_protocol::kv::route;
+use image_cloud_protocol::status::ElectedCoordinator;
 use testkit::nemesis::clock_skew::ClockSkewInjector;
 use testkit::{TestCluster, wait_for};
 

@@ -11,14 +11,14 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use futures::{FutureExt, poll};
-use image_cloud_base::id::{NodeId, RequestId, Term};
-use image_cloud_base::protocol::election::{CampaignKind, ElectionMessage, ElectionRoundId};
-use image_cloud_base::protocol::ledger::{KvOperation, KvOperationResult, LedgerWriteCommand as LedgerWrite};
-use image_cloud_base::protocol::state_sync::StateSync;
-use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_core::failure_detector::PortProbeOutcome;
 use image_cloud_node::raft::{ElectionCampaignError, LeadershipTransferError, ProposeError, RaftNode};
 use image_cloud_node::transport::{RpcError, probe};
+use image_cloud_protocol::election::{CampaignKind, ElectionMessage, ElectionRoundId};
+use image_cloud_protocol::id::{NodeId, RequestId, Term};
+use image_cloud_protocol::ledger::{KvOperation, KvOperationResult, LedgerWriteCommand as LedgerWrite};
+use image_cloud_protocol::state_sync::StateSync;
+use image_cloud_protocol::status::ElectedCoordinator;
 
 use self::harness::{LEADER_LEASE, MAX_PENDING_WRITES, RaftTestCluster, WAIT_TIMEOUT, eventually, wait_for};
 

@@ -6,13 +6,13 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use futures::future::join_all;
-use image_cloud_base::id::{Incarnation, MemberId, NodeId, RequestId};
-use image_cloud_base::protocol::ledger::{KvOperation, LedgerTime, LedgerWriteCommand};
-use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_node::raft::RaftCommand;
 use image_cloud_node::raft::log_store::LogStore;
 use image_cloud_node::raft::snapshot::{FileSnapshotStore, SnapshotStore};
 use image_cloud_node::raft::types::{Entry, LogId, Payload, Vote};
+use image_cloud_protocol::id::{Incarnation, MemberId, NodeId, RequestId};
+use image_cloud_protocol::ledger::{KvOperation, LedgerTime, LedgerWriteCommand};
+use image_cloud_protocol::user::UnixMillis;
 use openraft::EntryPayload;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
 use rand::rngs::SmallRng;

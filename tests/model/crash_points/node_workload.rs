@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::ledger::{KvOperation, LedgerWriteCommand};
 use image_cloud_node::raft::log_store::LogStore;
 use image_cloud_node::raft::snapshot::FileSnapshotStore;
 use image_cloud_node::raft::state_machine::StateMachine;
 use image_cloud_node::raft::{RaftConfig, RaftNode};
+use image_cloud_protocol::id::RequestId;
+use image_cloud_protocol::ledger::{KvOperation, LedgerWriteCommand};
 use openraft::EntryPayload;
 use openraft::storage::RaftLogReader;
 use testkit::single_raft;

@@ -9,8 +9,8 @@ use std::path::Path;
 use image_cloud_base::config::secrets::{
     self, CLUSTER_KEY_FILE, Passphrase, SecretsError, key_ring, read_cluster_keys,
 };
-use image_cloud_base::id::{ClusterId, NodeId};
 use image_cloud_client::keystore::{KeyStore, UserIdentity};
+use image_cloud_protocol::id::{ClusterId, NodeId};
 
 use super::log_workload::ProgressMarkerWriter;
 

@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::id::{LogPosition, NodeId, Term};
-use image_cloud_base::protocol::election::CampaignKind;
 use image_cloud_core::election::RaftView;
+use image_cloud_protocol::election::CampaignKind;
+use image_cloud_protocol::id::{LogPosition, NodeId, Term};
 
 use super::world::{NODES, member, members, node_id};
 

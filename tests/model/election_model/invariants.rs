@@ -3,12 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use image_cloud_base::id::Term;
-use image_cloud_base::protocol::election::{
-    CampaignKind, CandidateStatus, ElectionMessage, ElectionRoundId, ProbeVerdict,
-};
-use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_core::election::{Election, ElectionEffect, ElectionInput};
+use image_cloud_protocol::election::{CampaignKind, CandidateStatus, ElectionMessage, ElectionRoundId, ProbeVerdict};
+use image_cloud_protocol::id::Term;
+use image_cloud_protocol::status::ElectedCoordinator;
 
 use super::abstract_raft::{AbstractRaft, leader_for_term};
 use super::quorum_contact::QuorumLoss;

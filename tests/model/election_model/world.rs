@@ -4,11 +4,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use image_cloud_base::id::{Incarnation, LogPosition, MemberId, NodeId, NodeLoad, Term};
-use image_cloud_base::protocol::election::{CampaignKind, ElectionCause, ElectionMessage, Heartbeat, ProbeVerdict};
-use image_cloud_base::protocol::status::NodeState;
-use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::election::{Election, ElectionEffect, ElectionInput, ElectionRule, ElectionSettings, RaftView};
+use image_cloud_protocol::election::{CampaignKind, ElectionCause, ElectionMessage, Heartbeat, ProbeVerdict};
+use image_cloud_protocol::id::{Incarnation, LogPosition, MemberId, NodeId, NodeLoad, Term};
+use image_cloud_protocol::status::NodeState;
+use image_cloud_protocol::time::MonotonicTime;
 use stateright::{Model, Property};
 
 use super::abstract_raft::{AbstractRaft, CampaignOutcome};

@@ -9,7 +9,7 @@ mod placement;
 
 use std::ops::Range;
 
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::time::MonotonicTime;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 

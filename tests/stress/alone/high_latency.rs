@@ -4,10 +4,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures::future::join_all;
-use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation};
 use image_cloud_base::time::now;
 use image_cloud_client::Cluster;
+use image_cloud_protocol::id::RequestId;
+use image_cloud_protocol::kv::{KvAtomicBatch, KvBatchOperation};
 use testkit::namespaces::{NODES, NetworkNamespaceCluster};
 use testkit::{wait_for, write_with_retries};
 

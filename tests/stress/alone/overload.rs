@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use image_cloud_base::protocol::kv::route;
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::kv::route;
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 use testkit::TestCluster;
 
 /// With ten times more writes than the queue holds, the excess is rejected immediately with a dedicated error code, and

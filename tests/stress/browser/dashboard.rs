@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
 use image_cloud_base::time::now;
+use image_cloud_protocol::id::NodeId;
 use testkit::demo::DemoSandbox;
 use testkit::local_pages::PageServerProcess;
 use testkit::program::{Process, quote};

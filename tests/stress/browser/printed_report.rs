@@ -4,11 +4,11 @@ use std::fs;
 use std::path::Path;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::membership::MAX_MEMBERS;
-use image_cloud_base::time::format_utc;
 use image_cloud_demo::analyze::report::{LoadTestReport, RunReport};
 use image_cloud_demo::render::html::render_run_report;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::membership::MAX_MEMBERS;
+use image_cloud_protocol::time::format_utc;
 use serde_json::json;
 use testkit::demo::{DemoSandbox, combined_output};
 use tokio::process::Command;

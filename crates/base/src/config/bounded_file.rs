@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::path::Path;
 
-use crate::units::format::format_size;
+use image_cloud_protocol::units::format::format_size;
 
 /// Maximum size of a configuration or certificate file.
 pub(super) const MAX_TEXT_FILE_BYTES: u64 = 1 << 20;

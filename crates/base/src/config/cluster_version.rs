@@ -1,6 +1,6 @@
 //! The highest cluster version that this binary supports.
 
-use crate::protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::cluster_version::ClusterVersion;
 
 /// Returns the highest supported cluster version. In debug builds, `CLOUD_NEWEST` overrides it so that tests can
 /// simulate another release.

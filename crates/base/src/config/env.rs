@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
 
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::units::parse::integer_parser;
 use log::LevelFilter;
 
 use super::file::{ClusterConfig, ConfigError, ConfiguredNode};
 use super::validate::MAX_MS;
-use crate::id::NodeId;
-use crate::protocol::address::HostAndPort;
-use crate::units::parse::integer_parser;
 
 /// This node's ID. If unset, all other variables are ignored.
 pub const NODE_ID: &str = "NODE_ID";

@@ -5,6 +5,10 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::membership;
+use image_cloud_protocol::membership::MemberAddresses;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -18,9 +22,6 @@ use super::sections::{
 use super::setting_origins::{DEFAULT_ORIGIN, SettingOrigins};
 use super::tilde::expand_tilde;
 use super::{decode_text_file, legacy_defaults, toml_errors};
-use crate::id::NodeId;
-use crate::protocol::address::HostAndPort;
-use crate::protocol::membership::{self, MemberAddresses};
 use crate::terminal::one_line;
 
 /// The default configuration path.

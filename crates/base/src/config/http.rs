@@ -1,8 +1,7 @@
 //! The `[http]` section: TLS mode, connection limits, and when clients need the admin token.
 
+use image_cloud_protocol::address::HostAndPort;
 use serde::{Deserialize, Serialize};
-
-use crate::protocol::address::HostAndPort;
 
 /// The `[http]` section.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

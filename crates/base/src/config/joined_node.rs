@@ -4,11 +4,11 @@
 
 use std::path::PathBuf;
 
+use image_cloud_protocol::id::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::file::{ClusterConfig, ConfigError, ConfiguredNode};
 use super::secrets::{SecretDirectory, SecretsError, read_secret};
-use crate::id::NodeId;
 
 const FILE: &str = "joined.toml";
 

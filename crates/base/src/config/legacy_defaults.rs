@@ -3,10 +3,10 @@
 //! Every copy of the original `cluster.toml` contains those timings, and they do not work on high-latency networks. A
 //! file with exactly those values is therefore treated as if it set none.
 
+use image_cloud_protocol::units::format::format_list;
 use toml::{Table, Value};
 
 use super::{ClusterConfig, ElectionConfig};
-use crate::units::format::format_list;
 
 /// The first release's timings, as (section, key, value). The three Raft timings come first. They depend on each
 /// other, so they are migrated as a group.

@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::Path;
 
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::membership::{PEER_PORT_OFFSET, SHARE_LINK_PORT_OFFSET};
 use serde::Deserialize;
 use toml::Spanned;
 
 use super::file::{ClusterConfig, ConfigError, ConfiguredNode, DEFAULT_CONFIG, read_config_file, resolve_config_path};
 use super::{decode_text_file, toml_errors};
-use crate::id::NodeId;
-use crate::protocol::address::HostAndPort;
-use crate::protocol::membership::{PEER_PORT_OFFSET, SHARE_LINK_PORT_OFFSET};
 
 /// The new HTTP port of each node that moves.
 pub type HttpPorts = BTreeMap<NodeId, u16>;

@@ -3,10 +3,9 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::kv::{DEFAULT_MAX_KEY_BYTES, DEFAULT_MAX_VALUE_BYTES};
 use serde::{Deserialize, Serialize};
-
-use crate::id::NodeId;
-use crate::protocol::kv::{DEFAULT_MAX_KEY_BYTES, DEFAULT_MAX_VALUE_BYTES};
 
 /// The `[election]` section.
 ///

@@ -1,8 +1,9 @@
 use std::path::Path;
 
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::id::NodeId;
+
 use super::*;
-use crate::id::NodeId;
-use crate::protocol::address::HostAndPort;
 
 pub fn parse(text: &str) -> Result<ClusterConfig, ConfigError> {
     let directory = tempfile::tempdir().unwrap();

@@ -4,14 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::ops::RangeInclusive;
 
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::kv::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use image_cloud_protocol::membership::{MAX_MEMBERS, MemberAddresses};
+use image_cloud_protocol::state_sync::SimulateFailureRequest;
+
 use super::base_url::parse_base_url;
 use super::file::{ClusterConfig, ConfigError, ConfiguredNode};
 use super::sections::{ElectionConfig, ElectionStrategyName, FailureConfig};
-use crate::id::NodeId;
-use crate::protocol::address::HostAndPort;
-use crate::protocol::kv::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
-use crate::protocol::membership::{MAX_MEMBERS, MemberAddresses};
-use crate::protocol::state_sync::SimulateFailureRequest;
 
 /// Upper bound for settings in mebibytes (1 TiB).
 const MAX_MIB: u64 = 1 << 20;

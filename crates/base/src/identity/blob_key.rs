@@ -5,10 +5,10 @@
 //! whose key never reaches a node: the owner's client derives the key and encrypts it to each recipient.
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use image_cloud_protocol::blobs::FileHash;
 use zeroize::ZeroizeOnDrop;
 
 use super::user_keys::UserPrivateKeys;
-use crate::protocol::blobs::FileHash;
 
 /// The encryption key of one blob.
 #[derive(Clone, PartialEq, Eq, ZeroizeOnDrop)]

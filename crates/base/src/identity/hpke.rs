@@ -7,14 +7,14 @@
 //! Uses rustls's aws-lc implementation, which the binaries already link. Its X25519 is three times as fast as the
 //! `hpke` crate's, and it avoids about twenty dependencies.
 
+use image_cloud_protocol::id::{ClusterId, ImageId, RequestId, UserId};
+use image_cloud_protocol::user::PublicKey;
 use rustls::crypto::aws_lc_rs::hpke::DH_KEM_X25519_HKDF_SHA256_AES_256 as SUITE;
 use rustls::crypto::hpke::{EncapsulatedSecret, Hpke, HpkePrivateKey, HpkePublicKey};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroize;
 
 use super::user_keys::{UserPrivateKeys, agreement_public_key};
-use crate::id::{ClusterId, ImageId, RequestId, UserId};
-use crate::protocol::user::PublicKey;
 
 /// Length of an encapsulated key, in bytes.
 const ENCAPSULATED_BYTES: usize = 32;

@@ -23,11 +23,11 @@ use std::str::Split;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use image_cloud_protocol::id::{ClusterId, RequestId, UserId, UserKeyId};
+use image_cloud_protocol::user::{BodyHash, PublicKey, UnixMillis};
 use thiserror::Error;
 
 use super::user_keys::{SIGNATURE_BYTES, Signature, UserPrivateKeys, verify};
-use crate::id::{ClusterId, RequestId, UserId, UserKeyId};
-use crate::protocol::user::{BodyHash, PublicKey, UnixMillis};
 
 /// The `Authorization` scheme for signed requests.
 pub const AUTH_SCHEME: &str = "Image-Cloud";

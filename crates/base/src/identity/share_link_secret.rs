@@ -4,11 +4,11 @@
 use aws_lc_rs::hkdf::{HKDF_SHA256, KeyType, Salt};
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use image_cloud_protocol::id::UserId;
+use image_cloud_protocol::share_links::{LIST_PURPOSE, TOKEN_PURPOSE, link_id};
 use zeroize::ZeroizeOnDrop;
 
 use super::blob_key::BlobKey;
-use crate::id::UserId;
-use crate::protocol::share_links::{LIST_PURPOSE, TOKEN_PURPOSE, link_id};
 
 /// The secret in a share link's URL fragment.
 #[derive(Clone, PartialEq, Eq, ZeroizeOnDrop)]

@@ -3,12 +3,12 @@
 
 use std::sync::Arc;
 
+use image_cloud_protocol::user::PublicKey;
 use rustls::pki_types::{CertificateDer, SubjectPublicKeyInfoDer, alg_id};
 use rustls::sign::{CertifiedKey, Signer, SigningKey, public_key_to_spki};
 use rustls::{Error, SignatureAlgorithm, SignatureScheme};
 
 use super::user_keys::UserPrivateKeys;
-use crate::protocol::user::PublicKey;
 
 #[derive(Debug)]
 struct UserTlsSigningKey(UserPrivateKeys);

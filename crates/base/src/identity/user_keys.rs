@@ -5,9 +5,8 @@ use std::fmt;
 
 use aws_lc_rs::agreement::{PrivateKey, X25519};
 use aws_lc_rs::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
+use image_cloud_protocol::user::{PublicKey, UserPublicKeys};
 use zeroize::{Zeroize, ZeroizeOnDrop};
-
-use crate::protocol::user::{PublicKey, UserPublicKeys};
 
 /// Length of a [`Signature`], in bytes.
 pub(crate) const SIGNATURE_BYTES: usize = 64;

@@ -5,11 +5,11 @@
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
-use image_cloud_base::protocol::backup::{BackupMetadata, BackupVerifier, route};
-use image_cloud_base::protocol::backup_archive::route::BLOB_COUNT;
-use image_cloud_base::protocol::backup_archive::{BLOB_REF_BYTES, read_blob_ref};
-use image_cloud_base::protocol::blobs::BlobRef;
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::backup::{BackupMetadata, BackupVerifier, route};
+use image_cloud_protocol::backup_archive::route::BLOB_COUNT;
+use image_cloud_protocol::backup_archive::{BLOB_REF_BYTES, read_blob_ref};
+use image_cloud_protocol::blobs::BlobRef;
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 use reqwest::{Method, Response};
 use tokio::time::timeout;
 

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use image_cloud_base::protocol::backup::BackupMetadata;
-use image_cloud_base::protocol::backup_archive::{ArchiveRecord, MAGIC, route};
-use image_cloud_base::protocol::blobs::BlobRef;
-use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_protocol::backup::BackupMetadata;
+use image_cloud_protocol::backup_archive::{ArchiveRecord, MAGIC, route};
+use image_cloud_protocol::blobs::BlobRef;
+use image_cloud_protocol::problem_details::ProblemCode;
 use reqwest::{Method, Response};
 
 use super::backup::{BackupDownload, exchange_error};

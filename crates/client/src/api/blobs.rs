@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::blobs::{BlobRef, BlobStatus, LostShareList, route};
-use image_cloud_base::protocol::job::route::REQUEST_ID;
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::user::BodyHash;
 use image_cloud_base::time::now;
+use image_cloud_protocol::blobs::{BlobRef, BlobStatus, LostShareList, route};
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::job::route::REQUEST_ID;
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::user::BodyHash;
 use reqwest::{Method, Response};
 
 use super::client_core::{

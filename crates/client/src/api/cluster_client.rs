@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use image_cloud_base::id::NodeId;
 use image_cloud_base::time::now;
+use image_cloud_protocol::id::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 

@@ -13,11 +13,11 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::future::join_all;
-use image_cloud_base::id::ClusterId;
-use image_cloud_base::protocol::membership::MAX_MEMBERS;
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::sharing_api::{ClusterIdentityResponse, route};
 use image_cloud_base::task::spawn;
+use image_cloud_protocol::id::ClusterId;
+use image_cloud_protocol::membership::MAX_MEMBERS;
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::sharing_api::{ClusterIdentityResponse, route};
 use tokio::time::{sleep, timeout};
 
 use super::cluster_client::{Cluster, ClusterClientState};

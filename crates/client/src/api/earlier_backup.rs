@@ -6,8 +6,8 @@ use std::io::{self, BufReader, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
 use image_cloud_base::platform::fs::rename;
-use image_cloud_base::protocol::backup_archive::{ArchiveRecord, MAGIC};
-use image_cloud_base::protocol::blobs::BlobRef;
+use image_cloud_protocol::backup_archive::{ArchiveRecord, MAGIC};
+use image_cloud_protocol::blobs::BlobRef;
 
 /// If the backup at `path` holds one of the `missing` blobs, renames it to the first unused name among `PATH.1`,
 /// `PATH.2` and so on. Returns that name.

@@ -8,12 +8,13 @@ use std::io;
 use std::iter::successors;
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::net;
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
-use image_cloud_base::protocol::status::NodeState;
-use image_cloud_base::time::{format_utc, unix_millis};
-use image_cloud_base::units::format::format_size;
+use image_cloud_base::time::unix_millis;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::status::NodeState;
+use image_cloud_protocol::time::format_utc;
+use image_cloud_protocol::units::format::format_size;
 use rustls::CertificateError;
 use thiserror::Error;
 

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::problem_details::ProblemDetails;
+use image_cloud_protocol::job::route;
+use image_cloud_protocol::problem_details::ProblemDetails;
 use reqwest::header::{HeaderMap, HeaderValue};
 use reqwest::{Client, RequestBuilder, Response, StatusCode};
 use serde::Serialize;

@@ -1,9 +1,7 @@
 //! Inbox API. An inbox item is a request for views or an offer of an image. The protocol calls the items "letters".
 
-use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::inbox::{
-    InboxItem, InboxPage, InboxRequest, InboxResponse, MAX_INBOX_PAGE_SIZE, route,
-};
+use image_cloud_protocol::id::RequestId;
+use image_cloud_protocol::inbox::{InboxItem, InboxPage, InboxRequest, InboxResponse, MAX_INBOX_PAGE_SIZE, route};
 use reqwest::Method;
 
 use super::cluster_client::Cluster;
@@ -15,7 +13,7 @@ impl Cluster {
     /// Creates an inbox item or responds to one.
     ///
     /// # Errors
-    /// Fails with [`ProblemCode::Conflict`](image_cloud_base::protocol::problem_details::ProblemCode::Conflict) if the
+    /// Fails with [`ProblemCode::Conflict`](image_cloud_protocol::problem_details::ProblemCode::Conflict) if the
     /// item already has a different response.
     pub async fn send_inbox_request(
         &self,

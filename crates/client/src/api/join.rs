@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use futures::future::select_ok;
 use futures::{FutureExt, TryFutureExt};
-use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::protocol::invitation::encode_secret;
-use image_cloud_base::protocol::join::{
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::invitation::encode_secret;
+use image_cloud_protocol::join::{
     JoinCode, JoinCodeRequest, JoinCodeResponse, JoinRequest, JoinResponse, JoiningNode, route,
 };
-use image_cloud_base::protocol::sharing_api::{self, ClusterIdentityResponse};
+use image_cloud_protocol::sharing_api;
+use image_cloud_protocol::sharing_api::ClusterIdentityResponse;
 use reqwest::Method;
 
 use super::client_core::Hedging;

@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::job::route as job_route;
-use image_cloud_base::protocol::kv::{
+use image_cloud_protocol::id::RequestId;
+use image_cloud_protocol::job::route as job_route;
+use image_cloud_protocol::kv::{
     KvAtomicBatch, KvBulkItemResult, KvBulkRequest, KvBulkRequestItem, KvBulkResponse, KvListResponse, KvWriteResponse,
     MAX_VALUE_BYTES, StateHashResponse, route,
 };
-use image_cloud_base::protocol::ledger::LedgerTime;
-use image_cloud_base::protocol::log_tail::LogTail;
-use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_protocol::ledger::LedgerTime;
+use image_cloud_protocol::log_tail::LogTail;
+use image_cloud_protocol::problem_details::ProblemCode;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::header::HeaderMap;
 use reqwest::{Method, Response};

@@ -6,8 +6,9 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use image_cloud_base::protocol::kv::{KvWatchEvent, route};
-use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::time::now;
+use image_cloud_protocol::kv::{KvWatchEvent, route};
+use image_cloud_protocol::time::MonotonicTime;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::{Method, Response};
 
@@ -76,7 +77,7 @@ impl KvWatchStream {
     ///
     /// # Errors
     /// Fails if no node responds to the initial request, if the requested revision has been compacted
-    /// ([`Forgotten`](image_cloud_base::protocol::problem_details::ProblemCode::Forgotten)), or if a change is invalid
+    /// ([`Forgotten`](image_cloud_protocol::problem_details::ProblemCode::Forgotten)), or if a change is invalid
     /// or too large, which failing over would not fix.
     pub async fn next(&mut self) -> Result<KvWatchEvent, ClientError> {
         loop {
@@ -231,7 +232,7 @@ fn choose_recovery(error: &NodeRequestError) -> Recovery {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::protocol::problem_details::ProblemCode;
+    use image_cloud_protocol::problem_details::ProblemCode;
     use parking_lot::Mutex;
 
     use super::*;

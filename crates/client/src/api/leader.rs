@@ -8,8 +8,8 @@ mod call_kind;
 
 use std::time::Duration;
 
-use image_cloud_base::protocol::job::route as job_route;
-use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_protocol::job::route as job_route;
+use image_cloud_protocol::problem_details::ProblemCode;
 use reqwest::{RequestBuilder, Response};
 
 pub(super) use self::call_kind::{CallKind, LeaderCallFailure};

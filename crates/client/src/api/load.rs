@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use image_cloud_base::id::{NodeId, NodeLoad};
-use image_cloud_base::protocol::election::ElectionDetails;
-use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::load::AddLoadRequest;
+use image_cloud_protocol::election::ElectionDetails;
+use image_cloud_protocol::id::{NodeId, NodeLoad};
+use image_cloud_protocol::job::route;
+use image_cloud_protocol::load::AddLoadRequest;
 
 use super::cluster_client::Cluster;
 use super::error::ClientError;

@@ -1,6 +1,6 @@
 //! Exchanges messages through the mailbox of one node. The load generators of one test use it to find each other.
 
-use image_cloud_base::protocol::mailbox::{MailboxMessage, MailboxRequest, ROUTE};
+use image_cloud_protocol::mailbox::{MailboxMessage, MailboxRequest, ROUTE};
 use reqwest::Method;
 
 use super::{Cluster, NodeRequestError, http};

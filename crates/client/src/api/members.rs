@@ -8,12 +8,12 @@
 
 use std::time::Duration;
 
-use image_cloud_base::id::Incarnation;
-use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::protocol::membership::{
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::id::Incarnation;
+use image_cloud_protocol::membership::{
     MemberList, MemberRole, MemberStatus, MembershipChangeRequest, MembershipChangeResponse, route,
 };
-use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_protocol::problem_details::ProblemCode;
 use reqwest::{Method, StatusCode};
 
 use super::client_core::Hedging;
@@ -213,9 +213,9 @@ fn affected_members<'a>(change: &MembershipChangeRequest, list: &'a MemberList) 
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::NodeId;
-    use image_cloud_base::protocol::membership::MemberRole::{Learner, Voter};
-    use image_cloud_base::protocol::membership::MembershipChangeKind::{Add, Remove, Replace};
+    use image_cloud_protocol::id::NodeId;
+    use image_cloud_protocol::membership::MemberRole::{Learner, Voter};
+    use image_cloud_protocol::membership::MembershipChangeKind::{Add, Remove, Replace};
 
     use super::ChangeProgress::{Done, Pending, Superseded};
     use super::*;

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::network_faults::NetworkLinkFault;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::network_faults::NetworkLinkFault;
 
 use super::node_calls::NodeStatusResult;
 

@@ -1,10 +1,10 @@
 //! The two queries that observe one node: its status with its clock, and its new events.
 
-use image_cloud_base::protocol::event::NodeEvent;
-use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::node_counters::{NODE_COUNTERS, NodeCounters};
-use image_cloud_base::protocol::reported_settings::{NODE_SETTINGS, ReportedSettings};
-use image_cloud_base::protocol::status::NodeStatus;
+use image_cloud_protocol::event::NodeEvent;
+use image_cloud_protocol::job::route;
+use image_cloud_protocol::node_counters::{NODE_COUNTERS, NodeCounters};
+use image_cloud_protocol::reported_settings::{NODE_SETTINGS, ReportedSettings};
+use image_cloud_protocol::status::NodeStatus;
 use reqwest::Method;
 use reqwest::header::HeaderMap;
 use serde::de::DeserializeOwned;
@@ -77,9 +77,9 @@ fn events_after(last: &NodeEvent, mut events: Vec<NodeEvent>) -> Option<Vec<Node
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::{NodeId, Term};
-    use image_cloud_base::protocol::event::NodeEventKind;
-    use image_cloud_base::protocol::status::NodeState;
+    use image_cloud_protocol::event::NodeEventKind;
+    use image_cloud_protocol::id::{NodeId, Term};
+    use image_cloud_protocol::status::NodeState;
 
     use super::*;
 

@@ -1,7 +1,7 @@
 //! An owner's fence and record (`protocol/owner.rs`), from cluster version 14.
 
-use image_cloud_base::protocol::blobs::FileHash;
-use image_cloud_base::protocol::owner::{OwnerChangeResponse, OwnerState, RecordWriteRequest, route};
+use image_cloud_protocol::blobs::FileHash;
+use image_cloud_protocol::owner::{OwnerChangeResponse, OwnerState, RecordWriteRequest, route};
 use reqwest::Method;
 
 use super::cluster_client::Cluster;

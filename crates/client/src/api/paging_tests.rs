@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::id::{ClusterId, ImageId, UserId};
-use image_cloud_base::protocol::inbox::{InboxItem, InboxItemKind, InboxItemState};
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::sharing_api::OwnedImage;
-use image_cloud_base::protocol::user::{UnixMillis, User};
+use image_cloud_protocol::id::{ClusterId, ImageId, UserId};
+use image_cloud_protocol::inbox::{InboxItem, InboxItemKind, InboxItemState};
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::sharing_api::OwnedImage;
+use image_cloud_protocol::user::{UnixMillis, User};
 use serde::Serialize;
 use serde_json::json;
 

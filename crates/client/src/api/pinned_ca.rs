@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::protocol::invitation::{CertificateFingerprint, InvitationCode};
-use image_cloud_base::protocol::job::route::LIVEZ;
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::invitation::{CertificateFingerprint, InvitationCode};
+use image_cloud_protocol::job::route::LIVEZ;
 use parking_lot::Mutex;
 use reqwest::Client;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::inbox::route;
-use image_cloud_base::protocol::job::route::{NODE, REQUEST_ID};
-use image_cloud_base::protocol::user::BodyHash;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::inbox::route;
+use image_cloud_protocol::job::route::{NODE, REQUEST_ID};
+use image_cloud_protocol::user::BodyHash;
 use reqwest::Upgraded;
 use reqwest::header::{CONNECTION, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION, UPGRADE};
 

@@ -1,10 +1,10 @@
 //! Request signing. Each attempt is signed separately, because signatures expire after two minutes.
 
 use image_cloud_base::config::secrets::{SecretsError, random_bytes};
-use image_cloud_base::id::{ClusterId, RequestId, UserId};
 use image_cloud_base::identity::{SignedRequestFields, UserPrivateKeys};
-use image_cloud_base::protocol::user::{BodyHash, UnixMillis, UserPublicKeys};
 use image_cloud_base::time::unix_millis;
+use image_cloud_protocol::id::{ClusterId, RequestId, UserId};
+use image_cloud_protocol::user::{BodyHash, UnixMillis, UserPublicKeys};
 
 /// Generates a random request ID.
 pub fn new_request_id() -> RequestId {

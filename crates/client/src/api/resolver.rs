@@ -2,7 +2,7 @@
 //! that a later request can use the result.
 
 use image_cloud_base::dns::{self, DnsLookupError};
-use image_cloud_base::protocol::address::HostAndPort;
+use image_cloud_protocol::address::HostAndPort;
 use reqwest::Url;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 

@@ -4,11 +4,12 @@
 use std::collections::BTreeSet;
 
 use futures::future::join_all;
-use image_cloud_base::id::{ClusterId, MemberId, NodeId};
-use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::sharing_api::{self, ClusterIdentityResponse};
-use image_cloud_base::protocol::status::NodeStatus;
+use image_cloud_protocol::id::{ClusterId, MemberId, NodeId};
+use image_cloud_protocol::job::route;
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::sharing_api;
+use image_cloud_protocol::sharing_api::ClusterIdentityResponse;
+use image_cloud_protocol::status::NodeStatus;
 use reqwest::Method;
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
@@ -79,7 +80,7 @@ impl Cluster {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::Incarnation;
+    use image_cloud_protocol::id::Incarnation;
 
     use super::*;
     use crate::api::test_fixtures::{connect, identity_json, json_response, rejection, start_node};

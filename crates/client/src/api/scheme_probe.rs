@@ -5,7 +5,7 @@ use std::net::{TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
 use image_cloud_base::platform::net;
-use image_cloud_base::protocol::job::route::LIVEZ;
+use image_cloud_protocol::job::route::LIVEZ;
 
 use super::settings::NodeAddress;
 

@@ -9,8 +9,8 @@ use image_cloud_base::config::secrets::{
     ADMIN_TOKEN_FILE, AdminToken, CA_CERT_FILE, NodeSecrets, SecretsError, cluster_name_from_ca, read_certificates,
 };
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode, JoinedNode};
-use image_cloud_base::id::NodeId;
 use image_cloud_image::ImageSizeLimits;
+use image_cloud_protocol::id::NodeId;
 use reqwest::{RequestBuilder, Url};
 use rustls::pki_types::CertificateDer;
 

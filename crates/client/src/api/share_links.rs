@@ -1,8 +1,8 @@
 //! Share link API. A share link lets a recipient view images in a browser, without registering as a user.
 
-use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::inbox::InboxResponse;
-use image_cloud_base::protocol::share_links::{
+use image_cloud_protocol::id::RequestId;
+use image_cloud_protocol::inbox::InboxResponse;
+use image_cloud_protocol::share_links::{
     CreateShareLinkRequest, CreateShareLinkResponse, PutShareLinkRequest, ShareLinkList, ShareLinkListResponse, route,
 };
 use reqwest::Method;
@@ -50,7 +50,7 @@ impl Cluster {
     /// Revokes a share link.
     ///
     /// # Errors
-    /// Fails with [`ProblemCode::NotFound`](image_cloud_base::protocol::problem_details::ProblemCode::NotFound) if
+    /// Fails with [`ProblemCode::NotFound`](image_cloud_protocol::problem_details::ProblemCode::NotFound) if
     /// there is no link with this number.
     pub async fn revoke_share_link(
         &self,

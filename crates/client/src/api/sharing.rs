@@ -2,17 +2,17 @@
 //!
 //! An image's rights say who may view it, and how often. They are stored in the ledger, the cluster's replicated state.
 
-use image_cloud_base::id::{ImageId, NodeId, RequestId, UserId};
-use image_cloud_base::protocol::job::route::REQUEST_ID;
-use image_cloud_base::protocol::owner::route::FENCE_HEADER;
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::rights::ImageRightsAction;
-use image_cloud_base::protocol::sharing_api::{
+use image_cloud_protocol::id::{ImageId, NodeId, RequestId, UserId};
+use image_cloud_protocol::job::route::REQUEST_ID;
+use image_cloud_protocol::owner::route::FENCE_HEADER;
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::rights::ImageRightsAction;
+use image_cloud_protocol::sharing_api::{
     ClusterIdentityResponse, ImageRightsActionRequest, ImageRightsActionResponse, ImageRightsLookupRequest,
     InvitationRequest, InvitationResponse, OwnedImage, OwnedImageList, RegisterUserRequest, RightsInfo,
     RotateUserKeysRequest, SealedImageHeaderRequest, SealedImageHeaderResponse, UserChangeResponse, UserList, route,
 };
-use image_cloud_base::protocol::user::{BodyHash, User, UserPublicKeys};
+use image_cloud_protocol::user::{BodyHash, User, UserPublicKeys};
 use parking_lot::Mutex;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::{Method, RequestBuilder};

@@ -4,12 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::membership::{MemberRole, majority};
-use image_cloud_base::protocol::network_faults;
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeControlResponse, NodeState, NodeStatus};
 use image_cloud_base::time::now;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::job::route;
+use image_cloud_protocol::membership::{MemberRole, majority};
+use image_cloud_protocol::network_faults;
+use image_cloud_protocol::status::{ElectedCoordinator, NodeControlResponse, NodeState, NodeStatus};
 use reqwest::Method;
 use tokio::time::sleep;
 

@@ -1,7 +1,7 @@
 //! Cluster upgrade API.
 
-use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::status::ClusterUpgradeResponse;
+use image_cloud_protocol::job::route;
+use image_cloud_protocol::status::ClusterUpgradeResponse;
 use reqwest::Method;
 
 use super::client_core::Hedging;
@@ -14,7 +14,7 @@ impl Cluster {
     /// Raises the cluster version to that of the newest release in the cluster.
     ///
     /// # Errors
-    /// Fails with [`ProblemCode::Conflict`](image_cloud_base::protocol::problem_details::ProblemCode::Conflict) while
+    /// Fails with [`ProblemCode::Conflict`](image_cloud_protocol::problem_details::ProblemCode::Conflict) while
     /// any member runs an older binary.
     pub async fn finish_upgrade(&self) -> Result<ClusterUpgradeResponse, ClientError> {
         let build_request =

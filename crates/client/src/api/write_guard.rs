@@ -7,9 +7,9 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::task::Poll;
 
-use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::time::now_with_sleep;
+use image_cloud_protocol::id::RequestId;
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 use parking_lot::Mutex;
 use reqwest::{RequestBuilder, Response};
 use tokio::sync::SetOnce;

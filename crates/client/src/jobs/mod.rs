@@ -37,8 +37,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use image_cloud_base::id::{NodeId, RequestId};
-use image_cloud_base::protocol::job::{ImageJobKind, ImageLabel, SealedImageEncoding};
+use image_cloud_protocol::id::{NodeId, RequestId};
+use image_cloud_protocol::job::{ImageJobKind, ImageLabel, SealedImageEncoding};
 
 pub use crate::api::client_core::{JobAttempt, JobPlacementSource};
 pub use crate::api::placement_policy::PlacementPolicy;

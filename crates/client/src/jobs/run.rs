@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
-use image_cloud_base::protocol::job::EncryptionRequest;
 use image_cloud_base::time::now;
+use image_cloud_protocol::job::EncryptionRequest;
 use tokio::time::timeout;
 
 use super::upload::{JobUploadResponse, upload, validate_usernames};
@@ -104,7 +104,7 @@ fn to_announced_job(job: &Job) -> AnnouncedJob {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::{NodeId, RequestId};
+    use image_cloud_protocol::id::{NodeId, RequestId};
 
     use super::*;
     use crate::api::client_core::JobPlacementSource;

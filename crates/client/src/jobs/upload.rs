@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use image_cloud_base::buffers;
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding, route};
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
-use image_cloud_base::protocol::user::{BodyHash, UnixMillis};
+use image_cloud_image::buffers;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::job::{ImageLabel, SealedImageEncoding, route};
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::user::{BodyHash, UnixMillis};
 use reqwest::header::HeaderMap;
 use reqwest::{RequestBuilder, Url};
 
@@ -190,7 +190,7 @@ fn bad_request(message: String) -> NodeRequestError {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::RequestId;
+    use image_cloud_protocol::id::RequestId;
 
     use super::*;
 
@@ -206,8 +206,11 @@ mod tests {
             "http://127.0.0.1:8001/api/v1/images/seal?form=stored&name=my+cat+%26+dog.jpg"
         );
         let secret = image_cloud_base::identity::UserPrivateKeys::from_bytes(&[1; 64]);
-        let signer =
-            Arc::new(UserRequestSigner::new(image_cloud_base::id::ClusterId([1; 32]), secret.public().user(), secret));
+        let signer = Arc::new(UserRequestSigner::new(
+            image_cloud_protocol::id::ClusterId([1; 32]),
+            secret.public().user(),
+            secret,
+        ));
         let to = vec![("bob".to_owned(), 3), ("carol".to_owned(), 1)];
         let expires = Some(UnixMillis(1_700_000_000_000));
         let ownership =

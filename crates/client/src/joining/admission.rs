@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use image_cloud_base::config::{ConfiguredNode, JoinStage, JoinedNode};
-use image_cloud_base::protocol::membership::{MembershipChangeKind, MembershipChangeRequest};
+use image_cloud_protocol::membership::{MembershipChangeKind, MembershipChangeRequest};
 use tokio::time::sleep;
 
 use super::existing_data::other_cluster_error;

@@ -8,9 +8,9 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use image_cloud_base::platform::net::route_source;
-use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::protocol::join::JoinCode;
-use image_cloud_base::units::format::format_list;
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::join::JoinCode;
+use image_cloud_protocol::units::format::format_list;
 use tokio::time::{sleep, timeout};
 
 use super::JoinError;

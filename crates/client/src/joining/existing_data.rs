@@ -11,10 +11,10 @@ use image_cloud_base::config::secrets::{
     shared_files,
 };
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode, JoinedNode};
-use image_cloud_base::id::MemberId;
-use image_cloud_base::protocol::invitation::CertificateFingerprint;
-use image_cloud_base::protocol::join::JoinCode;
-use image_cloud_base::protocol::membership::MemberStatus;
+use image_cloud_protocol::id::MemberId;
+use image_cloud_protocol::invitation::CertificateFingerprint;
+use image_cloud_protocol::join::JoinCode;
+use image_cloud_protocol::membership::MemberStatus;
 
 use super::JoinError;
 use crate::node_runner::NodeRunnerError;

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use image_cloud_base::config::ConfigError;
 use image_cloud_base::config::secrets::{ClusterConnectionDetails, SecretsError};
-use image_cloud_base::protocol::join::JoinCode;
+use image_cloud_protocol::join::JoinCode;
 
 pub use self::admission::finish_joining;
 pub use self::existing_data::ExistingData;

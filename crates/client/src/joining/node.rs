@@ -19,11 +19,11 @@ use futures::future::join_all;
 use image_cloud_base::config::secrets::shared_files::{self, NODE_FILES};
 use image_cloud_base::config::secrets::{SecretDirectory, SecretsError};
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode, JoinStage, JoinedNode};
-use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::net;
-use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::protocol::join::{JoinCode, JoiningNode, RELEASE};
-use image_cloud_base::protocol::membership::{MAX_MEMBERS, MemberAddresses, MemberStatus};
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::join::{JoinCode, JoiningNode, RELEASE};
+use image_cloud_protocol::membership::{MAX_MEMBERS, MemberAddresses, MemberStatus};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 

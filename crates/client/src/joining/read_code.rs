@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use image_cloud_base::config::secrets::read_secret;
 use image_cloud_base::platform::console::TerminalLineReader;
-use image_cloud_base::protocol::join::{ParseCodeError, PastedCode};
 use image_cloud_base::terminal::StandardStream;
+use image_cloud_protocol::join::{ParseCodeError, PastedCode};
 use tokio::time::{sleep, timeout};
 
 use super::JoinError;

@@ -8,8 +8,8 @@ use image_cloud_base::config::secrets::shared_files::{self, CLIENT_FILES};
 use image_cloud_base::config::secrets::{
     ADMIN_TOKEN_FILE, ClusterConnectionDetails, SecretsError, cluster_name_from_ca,
 };
-use image_cloud_base::id::ClusterId;
-use image_cloud_base::protocol::sharing_api::ClusterIdentityResponse;
+use image_cloud_protocol::id::ClusterId;
+use image_cloud_protocol::sharing_api::ClusterIdentityResponse;
 use rustls::pki_types::CertificateDer;
 
 use super::KeyStore;

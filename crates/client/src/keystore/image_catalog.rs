@@ -6,7 +6,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use image_cloud_base::config::secrets::{SecretDirectory, SecretsError, read_secret};
-use image_cloud_base::id::{ImageId, UserId};
+use image_cloud_protocol::id::{ImageId, UserId};
 use serde::{Deserialize, Serialize};
 
 use super::records::{Records, damaged};

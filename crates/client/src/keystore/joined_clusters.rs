@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 use std::time::UNIX_EPOCH;
 
 use image_cloud_base::config::secrets::{ClusterConnectionDetails, SecretsError, read_secret};
-use image_cloud_base::id::ClusterId;
-use image_cloud_base::protocol::sharing_api::ClusterIdentityResponse;
 use image_cloud_base::time::unix_millis;
+use image_cloud_protocol::id::ClusterId;
+use image_cloud_protocol::sharing_api::ClusterIdentityResponse;
 
 use super::records::{damaged, is_hex_name};
 use super::{CLUSTER_ID_PREFIX_LEN, KeyStore};

@@ -7,12 +7,12 @@ use std::fs::File;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::config::secrets::{SecretDirectory, SecretsError, read_secret};
-use image_cloud_base::id::{ImageId, RequestId};
 use image_cloud_base::identity::{HpkeBinding, UserPrivateKeys, ViewKey, open, seal};
-use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::user::{PublicKey, UnixMillis};
 use image_cloud_base::time::format_local;
-use image_cloud_base::units::format::pluralize;
+use image_cloud_protocol::codec;
+use image_cloud_protocol::id::{ImageId, RequestId};
+use image_cloud_protocol::units::format::pluralize;
+use image_cloud_protocol::user::{PublicKey, UnixMillis};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 

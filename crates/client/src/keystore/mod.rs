@@ -35,12 +35,12 @@ pub(crate) use request_journal::RequestJournalEntry;
 use image_cloud_base::config::secrets::{
     Passphrase, SECRET_BYTES, SecretDirectory, SecretsError, UserIdentityFile, random_bytes, read_secret,
 };
-use image_cloud_base::id::{ClusterId, UserId};
 use image_cloud_base::identity::UserPrivateKeys;
 use image_cloud_base::platform::fs::user_data_directory;
-use image_cloud_base::protocol::user::UserPublicKeys;
 use image_cloud_base::time::unix_millis;
 use image_cloud_image::file_name::safe_stem;
+use image_cloud_protocol::id::{ClusterId, UserId};
+use image_cloud_protocol::user::UserPublicKeys;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::api::UserRequestSigner;
@@ -205,7 +205,7 @@ impl KeyStore {
     /// Fails if the file contains no keys, if they are installed already, or if another user has that name here.
     pub fn import(&self, path: &Path) -> Result<UserIdentityFile, SecretsError> {
         let mut file = read_identity_file(path)?;
-        if image_cloud_base::protocol::user::check_name(&file.name).is_err() {
+        if image_cloud_protocol::user::check_name(&file.name).is_err() {
             return Err(SecretsError::NoIdentity { path: path.to_owned() });
         }
         let directory = self.user_directory(file.cluster, &file.name)?;

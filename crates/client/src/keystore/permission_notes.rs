@@ -6,8 +6,8 @@
 //! The cluster treats a share link like a user, so both are identified by a [`UserId`].
 
 use image_cloud_base::config::secrets::SecretsError;
-use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::rights::ViewBalance;
+use image_cloud_protocol::id::{ImageId, UserId};
+use image_cloud_protocol::rights::ViewBalance;
 
 use super::UserIdentity;
 use super::records::{Records, read_record};

@@ -11,10 +11,10 @@ use std::fs::{File, TryLockError};
 use std::io::{Read, Seek, Write};
 
 use image_cloud_base::config::secrets::{SecretDirectory, SecretsError};
-use image_cloud_base::id::{ImageId, RequestId};
 use image_cloud_base::platform::fs::sync_file;
 use image_cloud_base::platform::process::threads;
-use image_cloud_base::protocol::rights::ImageRightsAction;
+use image_cloud_protocol::id::{ImageId, RequestId};
+use image_cloud_protocol::rights::ImageRightsAction;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 

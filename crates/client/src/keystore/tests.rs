@@ -1,10 +1,10 @@
 use std::fs;
 
-use image_cloud_base::id::{ImageId, RequestId, UserId};
 use image_cloud_base::identity::ViewKey;
 use image_cloud_base::platform::fs::{path_mode, set_mode};
-use image_cloud_base::protocol::rights::ImageRightsAction;
-use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_protocol::id::{ImageId, RequestId, UserId};
+use image_cloud_protocol::rights::ImageRightsAction;
+use image_cloud_protocol::user::UnixMillis;
 
 use super::*;
 

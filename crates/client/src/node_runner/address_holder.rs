@@ -8,7 +8,7 @@ use std::net::{TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode};
-use image_cloud_base::protocol::address::HostAndPort;
+use image_cloud_protocol::address::HostAndPort;
 
 use super::node_data::{has_incarnation, is_data_locked};
 use crate::Cluster;

@@ -11,8 +11,8 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 
-use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::fs::is_displaced;
+use image_cloud_protocol::id::NodeId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 

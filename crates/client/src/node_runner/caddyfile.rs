@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode};
-use image_cloud_base::protocol::membership::SHARE_LINK_PORT_OFFSET;
+use image_cloud_protocol::membership::SHARE_LINK_PORT_OFFSET;
 
 use super::NodeRunnerError;
 use super::link_address::{LinkAddress, write_file};

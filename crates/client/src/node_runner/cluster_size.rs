@@ -72,7 +72,7 @@ pub fn discard_unused_config(selected: &SelectedCluster) -> Result<(), NodeRunne
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::NodeId;
+    use image_cloud_protocol::id::NodeId;
 
     use super::*;
 

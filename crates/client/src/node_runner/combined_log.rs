@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
 use image_cloud_base::logging::LogQueue;
 use image_cloud_base::platform::process::threads;
+use image_cloud_protocol::id::NodeId;
 use parking_lot::Mutex;
 
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);

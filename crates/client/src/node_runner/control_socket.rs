@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use image_cloud_base::cli::{format_error, print_warning};
 use image_cloud_base::fs::create_private_directory;
-use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::fs::is_displaced;
 use image_cloud_base::platform::process::{LocalListener, connect_local};
 use image_cloud_base::task::{spawn, spawn_blocking};
 use image_cloud_base::time::now;
 use image_cloud_base::timer::Ticker;
+use image_cloud_protocol::id::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::sync::mpsc::channel;

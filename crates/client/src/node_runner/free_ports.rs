@@ -10,7 +10,8 @@ use std::ops::Range;
 
 use image_cloud_base::config::ConfiguredNode;
 use image_cloud_base::config::node_ports::ports_of;
-use image_cloud_base::protocol::membership::{self, MAX_MEMBERS, MemberAddresses, SHARE_LINK_PORT_OFFSET};
+use image_cloud_protocol::membership;
+use image_cloud_protocol::membership::{MAX_MEMBERS, MemberAddresses, SHARE_LINK_PORT_OFFSET};
 use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand::rngs::StdRng;

@@ -50,7 +50,7 @@ pub use supervisor::{NodeRunner, NodeRunnerConfig, ProgressSender};
 use image_cloud_base::config::ConfigError;
 use image_cloud_base::config::secrets::SecretsError;
 use image_cloud_base::platform;
-use image_cloud_base::units::format::format_list;
+use image_cloud_protocol::units::format::format_list;
 
 use crate::ClientError;
 

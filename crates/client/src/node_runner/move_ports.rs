@@ -12,8 +12,8 @@ use image_cloud_base::config::data_lock::DataLock;
 use image_cloud_base::config::node_ports::{HttpPorts, config_path, contents_with_ports};
 use image_cloud_base::config::{ClusterConfig, ConfigError, ConfiguredNode, JoinedNode};
 use image_cloud_base::fs::{Staging, replace_file_with, sync_parent_of_user_output};
-use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::fs::copy_permissions;
+use image_cloud_protocol::id::NodeId;
 
 use super::free_ports::find_free_block;
 use super::{NodeRunnerError, SelectedCluster, discard_unused_config};

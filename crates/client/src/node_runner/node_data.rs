@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::ErrorKind;
 
 use image_cloud_base::config::ClusterConfig;
-use image_cloud_base::id::{Incarnation, NodeId};
+use image_cloud_protocol::id::{Incarnation, NodeId};
 
 /// Whether any node has voted. Other files can be the remains of a node that waited in vain for its peers.
 pub(crate) fn has_formed_cluster(config: &ClusterConfig) -> bool {

@@ -6,11 +6,11 @@ use std::process::{Child, ChildStdin, Command, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::process::threads::explain_limit;
 use image_cloud_base::platform::process::{set_own_process_group, terminate};
-use image_cloud_base::protocol::state_sync::{RECOVER_COMMAND, STOP_COMMAND};
 use image_cloud_base::time::now;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::state_sync::{RECOVER_COMMAND, STOP_COMMAND};
 use parking_lot::Mutex;
 
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);

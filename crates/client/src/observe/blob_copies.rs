@@ -11,10 +11,11 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::blobs::BlobStatus;
-use image_cloud_base::time::{MonotonicTime, now};
-use image_cloud_base::units::format::{format_size, pluralize};
+use image_cloud_base::time::now;
+use image_cloud_protocol::blobs::BlobStatus;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::time::MonotonicTime;
+use image_cloud_protocol::units::format::{format_size, pluralize};
 use thiserror::Error;
 use tokio::time::sleep;
 

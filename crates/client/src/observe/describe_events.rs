@@ -1,12 +1,13 @@
 //! Pure formatting of elections and events as user-facing sentences.
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::election::{ElectionCause, ElectionResult};
-use image_cloud_base::protocol::election_reasons::explain_win;
-use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
-use image_cloud_base::protocol::network_faults::{self, NetworkLinkFault};
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
-use image_cloud_base::units::format::format_list;
+use image_cloud_protocol::election::{ElectionCause, ElectionResult};
+use image_cloud_protocol::election_reasons::explain_win;
+use image_cloud_protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::network_faults;
+use image_cloud_protocol::network_faults::NetworkLinkFault;
+use image_cloud_protocol::status::{ElectedCoordinator, NodeState};
+use image_cloud_protocol::units::format::format_list;
 
 /// Describes in one sentence which node became coordinator, in which term, and why.
 pub(crate) fn describe_coordinator(result: &ElectionResult) -> String {
@@ -126,10 +127,8 @@ pub fn format_nodes(ids: &[NodeId]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::NodeLoad;
-    use image_cloud_base::id::{LogPosition, MemberId, Term};
-    use image_cloud_base::protocol::election::CandidateStatus;
-    use image_cloud_base::protocol::election::ProbeVerdict;
+    use image_cloud_protocol::election::{CandidateStatus, ProbeVerdict};
+    use image_cloud_protocol::id::{LogPosition, MemberId, NodeLoad, Term};
 
     use super::*;
 

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use image_cloud_base::id::{NodeId, Term};
-use image_cloud_base::protocol::log_tail::LogTail;
+use image_cloud_protocol::id::{NodeId, Term};
+use image_cloud_protocol::log_tail::LogTail;
 use serde::Serialize;
 
 /// The width of the entry and term columns, plus the gaps between all columns.
@@ -127,7 +127,7 @@ fn entry_status(tail: &LogTail, index: u64, term: Term) -> EntryReplicationStatu
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::protocol::log_tail::RaftLogEntrySummary;
+    use image_cloud_protocol::log_tail::RaftLogEntrySummary;
 
     use super::*;
 

@@ -2,10 +2,10 @@
 
 use std::net::SocketAddr;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::protocol::membership::majority;
-use image_cloud_base::protocol::status::{NodeStatus, PeerStatus};
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::membership::majority;
+use image_cloud_protocol::status::{NodeStatus, PeerStatus};
 
 use super::describe_events::format_nodes;
 

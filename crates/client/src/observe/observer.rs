@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use futures::future::join_all;
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::event::NodeEvent;
+use image_cloud_protocol::event::NodeEvent;
+use image_cloud_protocol::id::NodeId;
 
 use super::ClusterOverview;
 use crate::api::node_poll::fetch_new_events;
@@ -66,9 +66,9 @@ impl ClusterObserver {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::Term;
-    use image_cloud_base::protocol::event::NodeEventKind;
-    use image_cloud_base::protocol::status::NodeState;
+    use image_cloud_protocol::event::NodeEventKind;
+    use image_cloud_protocol::id::Term;
+    use image_cloud_protocol::status::NodeState;
 
     use super::*;
     use crate::api::test_fixtures::{connect, json_response, start_node};

@@ -11,14 +11,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use image_cloud_base::cli::ShellSyntax;
-use image_cloud_base::id::{NodeId, NodeLoad};
-use image_cloud_base::protocol::election::ElectionCause;
-use image_cloud_base::protocol::load::PlannedTransfer;
-use image_cloud_base::protocol::membership::{format_quorum_loss, majority};
-use image_cloud_base::protocol::status::{
+use image_cloud_base::time::format_local;
+use image_cloud_protocol::election::ElectionCause;
+use image_cloud_protocol::id::{NodeId, NodeLoad};
+use image_cloud_protocol::load::PlannedTransfer;
+use image_cloud_protocol::membership::{format_quorum_loss, majority};
+use image_cloud_protocol::status::{
     ElectedCoordinator, NodeHealthWarning, NodeState, NodeStatus, PeerStatus, RaftRole,
 };
-use image_cloud_base::time::format_local;
 use serde::Serialize;
 
 use super::describe_events::{self, describe_cause};

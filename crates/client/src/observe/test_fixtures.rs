@@ -1,7 +1,7 @@
 //! Status reports for unit tests.
 
-use image_cloud_base::id::{Incarnation, LogPosition, NodeId};
-use image_cloud_base::protocol::status::{NodeState, NodeStatus, PeerStatus};
+use image_cloud_protocol::id::{Incarnation, LogPosition, NodeId};
+use image_cloud_protocol::status::{NodeState, NodeStatus, PeerStatus};
 use serde_json::json;
 
 use super::ClusterOverview;

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::status::NodeStatus;
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::status::NodeStatus;
 use serde::Serialize;
 
 use super::describe_events::format_nodes;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::error::P2pTransferError;
 use super::partial_download::PartialDownload;
@@ -78,7 +78,7 @@ impl Drop for BufferedDownload {
 mod tests {
     use std::fs;
 
-    use image_cloud_base::protocol::inbox::FileHash;
+    use image_cloud_protocol::inbox::FileHash;
 
     use super::*;
 

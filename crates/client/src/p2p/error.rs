@@ -5,7 +5,7 @@
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 
-use image_cloud_base::units::format;
+use image_cloud_protocol::units::format;
 use thiserror::Error;
 
 use crate::sharing::SharingError;

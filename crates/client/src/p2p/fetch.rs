@@ -9,12 +9,12 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::protocol::inbox::{InboxRequest, UserPresence};
-use image_cloud_base::protocol::user::PublicKey;
 use image_cloud_base::time::now;
-use image_cloud_base::units::format;
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::inbox::{InboxRequest, UserPresence};
+use image_cloud_protocol::units::format;
+use image_cloud_protocol::user::PublicKey;
 use parking_lot::Mutex;
 use reqwest::header::CONNECTION;
 use reqwest::{Client, StatusCode, redirect};

@@ -4,12 +4,12 @@ use std::fs::File;
 use std::ops::ControlFlow;
 use std::path::Path;
 
-use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::blobs::{FileHash, OfferBlob};
-use image_cloud_base::protocol::inbox::{InboxItem, InboxItemKind, InboxItemState, UserPresence};
-use image_cloud_base::protocol::user::User;
 use image_cloud_base::time::format_local;
 use image_cloud_image::file_name::safe_stem;
+use image_cloud_protocol::blobs::{FileHash, OfferBlob};
+use image_cloud_protocol::id::{ImageId, UserId};
+use image_cloud_protocol::inbox::{InboxItem, InboxItemKind, InboxItemState, UserPresence};
+use image_cloud_protocol::user::User;
 
 use super::error::P2pTransferError;
 use crate::sharing::DecryptedInboxItem;

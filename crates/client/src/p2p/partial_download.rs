@@ -6,8 +6,8 @@ use std::io::{self, BufWriter, Read, Seek, Write};
 use std::path::{Path, PathBuf};
 
 use image_cloud_base::platform::fs::remove_file;
-use image_cloud_base::protocol::inbox::FileHash;
-use image_cloud_base::units::format;
+use image_cloud_protocol::inbox::FileHash;
+use image_cloud_protocol::units::format;
 
 use super::error::P2pTransferError;
 use crate::sharing::output_file::persist_numbered;

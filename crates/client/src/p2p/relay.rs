@@ -8,9 +8,9 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::inbox::RELAY_WAIT_TIMEOUT_MS;
 use image_cloud_base::task::spawn;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::inbox::RELAY_WAIT_TIMEOUT_MS;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirectional_with_sizes};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};

@@ -19,15 +19,15 @@ use actix_web::http::StatusCode;
 use actix_web::{App, HttpRequest, HttpResponse, HttpServer, web};
 use bytes::Bytes;
 use futures::{Stream, stream};
-use image_cloud_base::id::{ImageId, NodeId};
 use image_cloud_base::identity::to_spki;
-use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::protocol::inbox::{
-    InboxItem, InboxItemKind, InboxItemState, InboxRequest, MAX_PRESENCE_ADDRESSES, PRESENCE_TTL_MS, UserPresence,
-};
-use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::task::spawn_server;
 use image_cloud_base::time::unix_millis;
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::id::{ImageId, NodeId};
+use image_cloud_protocol::inbox::{
+    InboxItem, InboxItemKind, InboxItemState, InboxRequest, MAX_PRESENCE_ADDRESSES, PRESENCE_TTL_MS, UserPresence,
+};
+use image_cloud_protocol::problem_details::ProblemCode;
 use rustls::ServerConfig;
 use serde::Deserialize;
 use tokio::net::TcpStream;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use image_cloud_base::identity::{UserPrivateKeys, to_spki};
-use image_cloud_base::protocol::user::PublicKey;
+use image_cloud_protocol::user::PublicKey;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{AlwaysResolvesClientRawPublicKeys, Resumption};
 use rustls::crypto::{WebPkiSupportedAlgorithms, aws_lc_rs, verify_tls13_signature_with_raw_key};

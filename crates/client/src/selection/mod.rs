@@ -27,9 +27,9 @@ use image_cloud_base::config::secrets::{
     read_certificates,
 };
 use image_cloud_base::config::{ClusterConfig, JoinedNode, expand_tilde};
-use image_cloud_base::id::ClusterId;
-use image_cloud_base::protocol::membership::MAX_MEMBERS;
 use image_cloud_base::verbose;
+use image_cloud_protocol::id::ClusterId;
+use image_cloud_protocol::membership::MAX_MEMBERS;
 use rustls::pki_types::CertificateDer;
 
 pub use self::other_user::{OWN_CLUSTER_ADVICE, OtherUser};

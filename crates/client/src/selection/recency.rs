@@ -10,8 +10,8 @@ use std::time::UNIX_EPOCH;
 
 use image_cloud_base::config::ClusterConfig;
 use image_cloud_base::config::secrets::{CA_CERT_FILE, SecretDirectory, SecretsError};
-use image_cloud_base::id::ClusterId;
 use image_cloud_base::time::unix_millis;
+use image_cloud_protocol::id::ClusterId;
 
 use crate::keystore::KeyStore;
 

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use image_cloud_base::config::secrets::shared_files::{self, CLIENT_FILES};
 use image_cloud_base::config::secrets::{SecretDirectory, load_or_create};
-use image_cloud_base::id::NodeId;
+use image_cloud_protocol::id::NodeId;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};

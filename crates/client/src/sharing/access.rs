@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use futures::{StreamExt, stream};
-use image_cloud_base::id::ImageId;
-use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_protocol::id::ImageId;
+use image_cloud_protocol::user::UnixMillis;
 
 use super::batch::{BatchError, BatchInputs, Scan, ScanOptions, Wanted};
 use super::names::fold_name;

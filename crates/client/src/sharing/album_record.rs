@@ -9,9 +9,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_image::PreviewKind;
+use image_cloud_protocol::id::{ImageId, UserId};
+use image_cloud_protocol::user::UnixMillis;
 use serde::{Deserialize, Serialize};
 
 use super::allowance::Allowance;

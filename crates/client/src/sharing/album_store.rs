@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::fs::File;
 
 use image_cloud_base::config::secrets::SecretsError;
-use image_cloud_base::id::UserId;
+use image_cloud_protocol::id::UserId;
 use serde::Deserialize;
 
 use super::album_record::{Access, Album, AlbumRecord, AlbumState};
@@ -187,7 +187,7 @@ fn link_id_file(album: &Album, number: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::{ClusterId, ImageId};
+    use image_cloud_protocol::id::{ClusterId, ImageId};
 
     use super::*;
     use crate::keystore::KeyStore;

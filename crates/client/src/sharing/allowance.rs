@@ -11,7 +11,7 @@
 //! a backup, or the noted change was interrupted. If they are ahead, the owner has changed the permission since, e.g.
 //! on another computer.
 
-use image_cloud_base::protocol::rights::{MAX_VIEWS, ViewBalance};
+use image_cloud_protocol::rights::{MAX_VIEWS, ViewBalance};
 use serde::{Deserialize, Serialize};
 
 /// What a recipient or a link may still do with an image, ordered from least to most.

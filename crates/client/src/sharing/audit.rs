@@ -12,11 +12,11 @@
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::id::{ImageId, RequestId, UserId};
-use image_cloud_base::protocol::rights::{
+use image_cloud_protocol::id::{ImageId, RequestId, UserId};
+use image_cloud_protocol::rights::{
     ImageAuditEntry, ImageRightsAction, Link, UnwrappedAccessTerms, ViewBalance, genesis_hash,
 };
-use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_protocol::user::UnixMillis;
 use thiserror::Error;
 
 /// An image's rights and audit chain, as reported by the cluster.
@@ -265,7 +265,7 @@ impl AuditedImageRights {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::NodeId;
+    use image_cloud_protocol::id::NodeId;
 
     use super::*;
 

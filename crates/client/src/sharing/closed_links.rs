@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use image_cloud_base::id::UserId;
-use image_cloud_base::protocol::rights::ViewBalance;
+use image_cloud_protocol::id::UserId;
+use image_cloud_protocol::rights::ViewBalance;
 
 use super::{SharingError, UserSession};
 

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use image_cloud_base::config::secrets::SecretsError;
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::share_links::MAX_IMAGES_PER_EDITABLE_LINK;
-use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::format_local;
-use image_cloud_base::units::format;
 use image_cloud_image::ImageError;
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::share_links::MAX_IMAGES_PER_EDITABLE_LINK;
+use image_cloud_protocol::units::format;
+use image_cloud_protocol::user::UnixMillis;
 use thiserror::Error;
 
 use super::output_file::OutputWriteError;

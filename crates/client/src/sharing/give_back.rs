@@ -11,9 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use futures::{StreamExt, TryStreamExt, stream};
-use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::rights::{ImageAuditEntry, ImageRightsAction, MAX_VIEWS};
 use image_cloud_image::ImageSizeLimits;
+use image_cloud_protocol::id::{ImageId, UserId};
+use image_cloud_protocol::rights::{ImageAuditEntry, ImageRightsAction, MAX_VIEWS};
 
 use super::albums::AlbumEdit;
 use super::allowance::limit;

@@ -9,12 +9,12 @@ use std::collections::BTreeSet;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::identity::{BlobKey, HpkeBinding, open, seal};
-use image_cloud_base::protocol::blobs::{BlobRef, OfferBlob};
-use image_cloud_base::protocol::inbox::{FileHash, InboxItem, InboxRequest, InboxResponse};
-use image_cloud_base::protocol::user::User;
 use image_cloud_image::seal::sanitize_name;
+use image_cloud_protocol::blobs::{BlobRef, OfferBlob};
+use image_cloud_protocol::id::{ImageId, UserId};
+use image_cloud_protocol::inbox::{FileHash, InboxItem, InboxRequest, InboxResponse};
+use image_cloud_protocol::user::User;
 
 use super::{PreviewMetadata, SealedImageFile, SharingError, UserSession};
 use crate::api::new_request_id;

@@ -6,12 +6,12 @@
 
 use std::time::Duration;
 
-use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::rights::ImageRightsAction;
-use image_cloud_base::protocol::sharing_api::ImageRightsActionResponse;
-use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::unix_millis;
+use image_cloud_protocol::id::RequestId;
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::rights::ImageRightsAction;
+use image_cloud_protocol::sharing_api::ImageRightsActionResponse;
+use image_cloud_protocol::user::UnixMillis;
 use serde::{Deserialize, Serialize};
 
 use super::batch::{BatchError, BatchInputs, BatchRecord, PlannedImage};

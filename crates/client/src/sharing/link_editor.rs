@@ -18,18 +18,18 @@ use std::time::Duration;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::config::secrets::random_bytes;
-use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::identity::{BlobKey, ShareLinkSecret};
-use image_cloud_base::protocol::blobs::FileHash;
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::rights::{ImageRightsAction, MAX_VIEWS};
-use image_cloud_base::protocol::share_links::{
+use image_cloud_base::time::unix_millis;
+use image_cloud_image::{ImageSizeLimits, PreviewKind};
+use image_cloud_protocol::blobs::FileHash;
+use image_cloud_protocol::id::{ImageId, UserId};
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::rights::{ImageRightsAction, MAX_VIEWS};
+use image_cloud_protocol::share_links::{
     CreateShareLinkRequest, CreateShareLinkResponse, MAX_IMAGES_PER_EDITABLE_LINK, MAX_LINK_TTL_MS,
     PutShareLinkRequest, ShareLinkChange, ShareLinkImage,
 };
-use image_cloud_base::protocol::user::UnixMillis;
-use image_cloud_base::time::unix_millis;
-use image_cloud_image::{ImageSizeLimits, PreviewKind};
+use image_cloud_protocol::user::UnixMillis;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 use zeroize::Zeroizing;

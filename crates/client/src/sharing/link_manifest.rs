@@ -16,10 +16,10 @@
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use image_cloud_base::id::ImageId;
 use image_cloud_base::identity::BlobKey;
-use image_cloud_base::protocol::blobs::FileHash;
 use image_cloud_image::PreviewKind;
+use image_cloud_protocol::blobs::FileHash;
+use image_cloud_protocol::id::ImageId;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 

@@ -105,12 +105,12 @@ pub use share_links::{CreatedShareLink, DecryptedShareLink, ShareLinkOptions};
 pub use view::{ImageViewOutcome, OpenedImage, SavedImageView, request_view};
 pub use view_output::{PreparedImageView, ViewOutputTarget, save_cover};
 
-use image_cloud_base::id::{ClusterId, UserId};
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::rights::ImageRightsAction;
-use image_cloud_base::protocol::sharing_api::ClusterIdentityResponse;
-use image_cloud_base::protocol::user::{UnixMillis, User, UserPublicKeys, resolve_recipient};
 use image_cloud_base::task::spawn_blocking;
+use image_cloud_protocol::id::{ClusterId, UserId};
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::rights::ImageRightsAction;
+use image_cloud_protocol::sharing_api::ClusterIdentityResponse;
+use image_cloud_protocol::user::{UnixMillis, User, UserPublicKeys, resolve_recipient};
 
 use crate::api::{ClientError, Cluster, UserRequestSigner, new_request_id};
 use crate::keystore::{KeyStore, PassphrasePrompt, UserIdentity};

@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_image::ImageSizeLimits;
+use image_cloud_protocol::id::{ImageId, UserId};
 
 use super::names::fold_name;
 use super::owned_images::ImageList;

@@ -7,10 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt, stream};
-use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::sharing_api::{OwnedImage, OwnerDetails};
 use image_cloud_image::ImageSizeLimits;
+use image_cloud_protocol::id::{ImageId, UserId};
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::sharing_api::{OwnedImage, OwnerDetails};
 
 use super::batch::is_temporary;
 use super::closed_links::closed_balance;

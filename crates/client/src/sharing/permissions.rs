@@ -5,12 +5,12 @@
 //! so that a failure to write it cannot prevent a revocation.
 
 use image_cloud_base::config::secrets::SecretsError;
-use image_cloud_base::id::{ImageId, RequestId, UserId};
-use image_cloud_base::protocol::inbox::InboxResponse;
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::rights::{ImageRightsAction, ViewBalance};
-use image_cloud_base::protocol::sharing_api::{ImageRightsActionResponse, RightsInfo};
 use image_cloud_image::ImageSizeLimits;
+use image_cloud_protocol::id::{ImageId, RequestId, UserId};
+use image_cloud_protocol::inbox::InboxResponse;
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::rights::{ImageRightsAction, ViewBalance};
+use image_cloud_protocol::sharing_api::{ImageRightsActionResponse, RightsInfo};
 
 use super::{DecryptedShareLink, SealedImageFile, UserSession};
 use crate::api::{ClientError, new_request_id};

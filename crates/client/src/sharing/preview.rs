@@ -11,11 +11,11 @@ use std::time::Duration;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::config::secrets::SecretsError;
-use image_cloud_base::id::ImageId;
 use image_cloud_base::identity::BlobKey;
-use image_cloud_base::protocol::blobs::{FileHash, OfferBlob};
 use image_cloud_image::seal::sanitize_name;
 use image_cloud_image::{ImageSizeLimits, PreviewKind, probe};
+use image_cloud_protocol::blobs::{FileHash, OfferBlob};
+use image_cloud_protocol::id::ImageId;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
@@ -207,7 +207,7 @@ impl UserSession {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::ClusterId;
+    use image_cloud_protocol::id::ClusterId;
 
     use super::*;
     use crate::keystore::KeyStore;

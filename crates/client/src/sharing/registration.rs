@@ -3,9 +3,9 @@
 //! The keys are stored before the request is sent, so that an interrupted registration can be resumed.
 
 use image_cloud_base::config::secrets::Passphrase;
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::sharing_api::{ClusterIdentityResponse, RegisterUserRequest, UserChangeResponse};
-use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::sharing_api::{ClusterIdentityResponse, RegisterUserRequest, UserChangeResponse};
+use image_cloud_protocol::user::UnixMillis;
 
 use super::SharingError;
 use crate::api::{Cluster, new_request_id};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use image_cloud_base::protocol::inbox::InboxRequest;
+use image_cloud_protocol::inbox::InboxRequest;
 
 use super::ShareError;
 use super::albums::AlbumEdit;

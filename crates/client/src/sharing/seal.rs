@@ -11,16 +11,16 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use image_cloud_base::config::secrets::random_bytes;
-use image_cloud_base::id::{ClusterId, RequestId, UserId};
 use image_cloud_base::identity::{HpkeBinding, seal};
-use image_cloud_base::protocol::job::SealedImageEncoding;
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::sharing_api::SealedImageHeaderRequest;
-use image_cloud_base::protocol::user::{BodyHash, UnixMillis};
 use image_cloud_base::time::now;
 use image_cloud_image::{
     BufferPool, DataKey, ImageError, ImageFileFormat, ImageSizeLimits, SealOptions, SealedImageHeader,
 };
+use image_cloud_protocol::id::{ClusterId, RequestId, UserId};
+use image_cloud_protocol::job::SealedImageEncoding;
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::sharing_api::SealedImageHeaderRequest;
+use image_cloud_protocol::user::{BodyHash, UnixMillis};
 use zeroize::Zeroizing;
 
 use super::{SharingError, UserSession, blocking};

@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use image_cloud_base::config::secrets::SecretDirectory;
-use image_cloud_base::id::{ImageId, NodeId, UserId};
-use image_cloud_base::protocol::job::SealedImageEncoding;
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::now;
 use image_cloud_image::{ImageError, detect_corruption, has_sealed_prefix};
+use image_cloud_protocol::id::{ImageId, NodeId, UserId};
+use image_cloud_protocol::job::SealedImageEncoding;
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::user::UnixMillis;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 

@@ -6,14 +6,14 @@ use std::path::PathBuf;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use image_cloud_base::id::{ImageId, RequestId};
 use image_cloud_base::identity::{HpkeBinding, UserPrivateKeys, ViewKey, open};
-use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::rights::{ImageAuditEntry, ImageRightsAction};
-use image_cloud_base::protocol::sharing_api::{
+use image_cloud_image::{DataKey, ImageError, ImageSizeLimits, SealedImageHeader};
+use image_cloud_protocol::codec;
+use image_cloud_protocol::id::{ImageId, RequestId};
+use image_cloud_protocol::rights::{ImageAuditEntry, ImageRightsAction};
+use image_cloud_protocol::sharing_api::{
     ImageRightsActionRequest, ImageRightsActionResponse, ImageRightsLookupRequest,
 };
-use image_cloud_image::{DataKey, ImageError, ImageSizeLimits, SealedImageHeader};
 
 use super::audit::ImageAuditReport;
 use crate::api::{ClientError, Cluster, UserRequestSigner, new_request_id};

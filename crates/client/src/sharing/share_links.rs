@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::identity::{HpkeBinding, ShareLinkSecret, open, seal};
-use image_cloud_base::protocol::rights::{MAX_VIEWS, ViewBalance};
-use image_cloud_base::protocol::user::UnixMillis;
-use image_cloud_base::units::format::pluralize;
 use image_cloud_image::ImageSizeLimits;
+use image_cloud_protocol::id::{ImageId, UserId};
+use image_cloud_protocol::rights::{MAX_VIEWS, ViewBalance};
+use image_cloud_protocol::units::format::pluralize;
+use image_cloud_protocol::user::UnixMillis;
 use serde::{Deserialize, Serialize};
 
 use super::link_manifest::ShareLinkManifest;

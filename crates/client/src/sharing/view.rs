@@ -6,13 +6,13 @@
 //! The ID is also kept after a denial. The network may delay a duplicate of the denied request until the owner has
 //! granted more views. That duplicate then spends a view, and only a retry with the same ID can use it.
 
-use image_cloud_base::id::{ImageId, NodeId, RequestId};
 use image_cloud_base::identity::{UserPrivateKeys, ViewKey};
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::rights::{ImageRightsAction, ViewBalance};
-use image_cloud_base::protocol::sharing_api::ImageRightsActionResponse;
-use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::unix_millis;
+use image_cloud_protocol::id::{ImageId, NodeId, RequestId};
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::rights::{ImageRightsAction, ViewBalance};
+use image_cloud_protocol::sharing_api::ImageRightsActionResponse;
+use image_cloud_protocol::user::UnixMillis;
 
 use super::output_file::OutputDestination;
 use super::view_output::PreparedImageView;

@@ -6,12 +6,12 @@
 
 use std::path::{Path, PathBuf};
 
-use image_cloud_base::id::{ImageId, RequestId};
 use image_cloud_base::identity::ViewKey;
-use image_cloud_base::protocol::rights::{ImageRightsAction, ViewBalance};
-use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::unix_millis;
 use image_cloud_image::safe_file_name;
+use image_cloud_protocol::id::{ImageId, RequestId};
+use image_cloud_protocol::rights::{ImageRightsAction, ViewBalance};
+use image_cloud_protocol::user::UnixMillis;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, OnceCell};
 use tokio::task::unconstrained;

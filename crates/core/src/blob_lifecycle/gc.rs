@@ -12,9 +12,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use image_cloud_base::protocol::blobs::FileHash;
-use image_cloud_base::protocol::user::UnixMillis;
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::blobs::FileHash;
+use image_cloud_protocol::time::MonotonicTime;
+use image_cloud_protocol::user::UnixMillis;
 use serde::{Deserialize, Serialize};
 
 use super::{BlobCopy, CopyLocation};

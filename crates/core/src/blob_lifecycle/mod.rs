@@ -28,10 +28,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::time::Duration;
 
-use image_cloud_base::id::MemberId;
-use image_cloud_base::protocol::blobs::{BlobRef, BlobStatus, FileHash};
-use image_cloud_base::protocol::user::UnixMillis;
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::blobs::{BlobRef, BlobStatus, FileHash};
+use image_cloud_protocol::id::MemberId;
+use image_cloud_protocol::time::MonotonicTime;
+use image_cloud_protocol::user::UnixMillis;
 
 pub use self::gc::{
     BlobClaims, BlobCollector, BlobGcAction, BlobInventory, BlobQuarantineTracker, COLLECTION_INTERVAL,

@@ -9,9 +9,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use image_cloud_base::id::MemberId;
-use image_cloud_base::protocol::blobs::{BlobRef, CHUNK_BYTES, FileHash, MAX_BATCH_BLOBS};
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::blobs::{BlobRef, CHUNK_BYTES, FileHash, MAX_BATCH_BLOBS};
+use image_cloud_protocol::id::MemberId;
+use image_cloud_protocol::time::MonotonicTime;
 
 pub(super) const MAX_RUNNING_BATCHES: usize = 16;
 

@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use image_cloud_base::protocol::blobs::BlobRef;
-use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_protocol::blobs::BlobRef;
+use image_cloud_protocol::user::UnixMillis;
 use serde::{Deserialize, Serialize};
 
 /// Interval between the end of a pass and the start of the next one.

@@ -18,12 +18,12 @@
 
 use std::time::Duration;
 
-use image_cloud_base::id::{MemberId, Term};
-use image_cloud_base::protocol::election::{
+use image_cloud_protocol::election::{
     CampaignKind, CandidateStatus, ElectionCause, ElectionMessage, ElectionRoundId, ProbeVerdict,
 };
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::id::{MemberId, Term};
+use image_cloud_protocol::status::{ElectedCoordinator, NodeState};
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::candidate_ranking::{LeaderProbeTally, is_electable};
 use super::leadership_transfer::STUCK_TRANSFER;

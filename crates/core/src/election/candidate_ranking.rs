@@ -9,10 +9,10 @@
 
 use std::cmp::Ordering;
 
-use image_cloud_base::id::{MemberId, NodeId, NodeLoad};
-use image_cloud_base::protocol::election::{CampaignKind, CandidateStatus, ProbeVerdict};
-use image_cloud_base::protocol::membership::majority;
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
+use image_cloud_protocol::election::{CampaignKind, CandidateStatus, ProbeVerdict};
+use image_cloud_protocol::id::{MemberId, NodeId, NodeLoad};
+use image_cloud_protocol::membership::majority;
+use image_cloud_protocol::status::{ElectedCoordinator, NodeState};
 
 /// Tally of the voters' probe verdicts in one round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -43,8 +43,8 @@
 
 use std::time::Duration;
 
-use image_cloud_base::protocol::membership::majority;
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::membership::majority;
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::peers::{PeerElectionStatus, RAFT_HEARTBEATS_PER_LEASE};
 use super::{Election, ElectionEffect};

@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
-use image_cloud_base::id::{MemberId, NodeId};
-use image_cloud_base::protocol::membership::MAX_CATCH_UP_LAG;
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::id::{MemberId, NodeId};
+use image_cloud_protocol::membership::MAX_CATCH_UP_LAG;
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::peers::PeerElectionStatus;
 use super::transfer_policy::{ClusterView, LogProgress, PeerView};

@@ -14,13 +14,11 @@
 
 use std::time::Duration;
 
-use image_cloud_base::id::{MemberId, NodeId, Term};
-use image_cloud_base::protocol::election::{
-    CandidateStatus, ElectionCause, ElectionMessage, ElectionResult, ProbeVerdict,
-};
-use image_cloud_base::protocol::status::ElectedCoordinator;
-use image_cloud_base::time::MonotonicTime;
-use image_cloud_base::units::format::format_list;
+use image_cloud_protocol::election::{CandidateStatus, ElectionCause, ElectionMessage, ElectionResult, ProbeVerdict};
+use image_cloud_protocol::id::{MemberId, NodeId, Term};
+use image_cloud_protocol::status::ElectedCoordinator;
+use image_cloud_protocol::time::MonotonicTime;
+use image_cloud_protocol::units::format::format_list;
 
 use super::campaign::{Candidacy, CandidateRole};
 use super::leadership_transfer::{COMPLETED_ELECTION, LeaderTransferNotice};

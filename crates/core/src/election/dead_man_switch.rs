@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use image_cloud_base::protocol::status::ElectedCoordinator;
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::status::ElectedCoordinator;
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::{Election, ElectionEffect, ElectionStrategy, RaftElectionToggle};
 

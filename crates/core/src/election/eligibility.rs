@@ -3,8 +3,8 @@
 //!
 //! An *empty* node has no log. Its *incarnation* identifies its data directory, so a wiped node has a new one.
 
-use image_cloud_base::id::{MemberId, NodeId};
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::id::{MemberId, NodeId};
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::campaign::CandidateRole;
 use super::{BootstrapMode, Election, ElectionEffect, REPORT_INTERVAL};

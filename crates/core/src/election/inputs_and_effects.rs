@@ -9,13 +9,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use image_cloud_base::id::{LogPosition, MemberId, NodeId, NodeLoad, Term};
-use image_cloud_base::protocol::election::{
+use image_cloud_protocol::election::{
     CampaignKind, ElectionCause, ElectionMessage, ElectionResult, ElectionRoundId, Heartbeat, ProbeVerdict,
 };
-use image_cloud_base::protocol::heartbeat_acks::HeartbeatAcks;
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::heartbeat_acks::HeartbeatAcks;
+use image_cloud_protocol::id::{LogPosition, MemberId, NodeId, NodeLoad, Term};
+use image_cloud_protocol::status::{ElectedCoordinator, NodeState};
+use image_cloud_protocol::time::MonotonicTime;
 
 /// The Raft state relevant to the election. The Raft adapter reports it on every change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

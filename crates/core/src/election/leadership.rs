@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use image_cloud_base::id::Term;
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::id::Term;
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::check_quorum::QuorumContact;
 use super::leadership_transfer::{STALLED_COMMIT, TransferState};

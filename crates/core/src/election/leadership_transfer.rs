@@ -15,11 +15,11 @@
 use std::mem;
 use std::time::Duration;
 
-use image_cloud_base::id::{MemberId, NodeId, Term};
-use image_cloud_base::protocol::election::{ElectionCause, ElectionMessage, ElectionResult};
-use image_cloud_base::protocol::load::PlannedTransfer;
-use image_cloud_base::protocol::status::ElectedCoordinator;
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::election::{ElectionCause, ElectionMessage, ElectionResult};
+use image_cloud_protocol::id::{MemberId, NodeId, Term};
+use image_cloud_protocol::load::PlannedTransfer;
+use image_cloud_protocol::status::ElectedCoordinator;
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::transfer_policy::{Decision, LogProgress, TransferReason};
 use super::{Election, ElectionEffect};

@@ -154,10 +154,10 @@ mod transfer_policy;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use image_cloud_base::id::{MemberId, NodeId, NodeLoad, Term};
-use image_cloud_base::protocol::election::{CandidateStatus, ElectionMessage, ElectionRoundId, Heartbeat};
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::election::{CandidateStatus, ElectionMessage, ElectionRoundId, Heartbeat};
+use image_cloud_protocol::id::{MemberId, NodeId, NodeLoad, Term};
+use image_cloud_protocol::status::{ElectedCoordinator, NodeState};
+use image_cloud_protocol::time::MonotonicTime;
 
 pub use inputs_and_effects::{ElectionEffect, ElectionInput, RaftElectionToggle, RaftView};
 pub use settings::{BootstrapMode, ElectionRule, ElectionSettings, ElectionStrategy};

@@ -15,12 +15,12 @@
 
 use std::time::Duration;
 
-use image_cloud_base::id::{LogPosition, MemberId, NodeId, NodeLoad};
-use image_cloud_base::protocol::election::{ElectionCause, Heartbeat};
-use image_cloud_base::protocol::heartbeat_acks::{HeartbeatAcks, PeerAck};
-use image_cloud_base::protocol::membership::majority;
-use image_cloud_base::protocol::status::NodeState;
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::election::{ElectionCause, Heartbeat};
+use image_cloud_protocol::heartbeat_acks::{HeartbeatAcks, PeerAck};
+use image_cloud_protocol::id::{LogPosition, MemberId, NodeId, NodeLoad};
+use image_cloud_protocol::membership::majority;
+use image_cloud_protocol::status::NodeState;
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::Election;
 use super::slow_disks::{SlowEntry, SyncHistory};

@@ -15,13 +15,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use image_cloud_base::id::{MemberId, NodeId};
-use image_cloud_base::protocol::election::{
-    CampaignKind, CandidateStatus, ElectionCause, ElectionMessage, ElectionRoundId,
-};
-use image_cloud_base::protocol::membership::majority;
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::election::{CampaignKind, CandidateStatus, ElectionCause, ElectionMessage, ElectionRoundId};
+use image_cloud_protocol::id::{MemberId, NodeId};
+use image_cloud_protocol::membership::majority;
+use image_cloud_protocol::status::{ElectedCoordinator, NodeState};
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::candidate_ranking::{self, LeaderProbeTally};
 use super::leadership_transfer::STUCK_TRANSFER;

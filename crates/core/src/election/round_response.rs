@@ -6,10 +6,10 @@
 //! The *verdict* (`finding` in messages) says whether this node also finds that coordinator gone. The load is *frozen*:
 //! for one round timeout, all queries about the same vacancy get the same value.
 
-use image_cloud_base::id::{MemberId, NodeId, NodeLoad};
-use image_cloud_base::protocol::election::{CandidateStatus, ElectionMessage, ElectionRoundId, ProbeVerdict};
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::election::{CandidateStatus, ElectionMessage, ElectionRoundId, ProbeVerdict};
+use image_cloud_protocol::id::{MemberId, NodeId, NodeLoad};
+use image_cloud_protocol::status::{ElectedCoordinator, NodeState};
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::{Election, ElectionEffect, ElectionRule};
 

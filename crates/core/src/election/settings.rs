@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use image_cloud_base::id::{MemberId, NodeId, NodeLoad};
+use image_cloud_protocol::id::{MemberId, NodeId, NodeLoad};
 
 /// Election settings. Defaults are given in parentheses.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -24,9 +24,9 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use image_cloud_base::id::LogPosition;
-use image_cloud_base::protocol::membership::majority;
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::id::LogPosition;
+use image_cloud_protocol::membership::majority;
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::{Election, ElectionSettings};
 

@@ -58,10 +58,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use image_cloud_base::id::{MemberId, NodeId, NodeLoad};
-use image_cloud_base::protocol::load::PlannedTransfer;
-use image_cloud_base::protocol::status::NodeState;
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::id::{MemberId, NodeId, NodeLoad};
+use image_cloud_protocol::load::PlannedTransfer;
+use image_cloud_protocol::status::NodeState;
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::candidate_ranking::preference_rank;
 use super::settings::{ElectionRule, ElectionSettings};

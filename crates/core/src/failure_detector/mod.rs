@@ -23,9 +23,9 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::election::{ElectionCause, ElectionRoundId, ProbeVerdict};
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::election::{ElectionCause, ElectionRoundId, ProbeVerdict};
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::time::MonotonicTime;
 
 use peer::PeerLivenessState;
 

@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::election::{ElectionCause, ElectionRoundId, ProbeVerdict};
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::election::{ElectionCause, ElectionRoundId, ProbeVerdict};
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::stall_history::StallHistory;
 use super::{FailureDetectorEffect, FailureDetectorSettings, OVERDUE_TICK_THRESHOLD};

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::time::MonotonicTime;
 
 /// Upper bound of the learned timeout. A longer gap is an outage, and is ignored.
 const MAX_TIMEOUT: Duration = Duration::from_secs(1);

@@ -10,8 +10,8 @@
 
 use std::collections::VecDeque;
 
-use image_cloud_base::protocol::load::JobWork;
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::load::JobWork;
+use image_cloud_protocol::time::MonotonicTime;
 
 /// Pending placements. Both queues have the same length, and the oldest entry first.
 #[derive(Clone, Debug, Default)]

@@ -18,16 +18,16 @@
 //! which tells a duplicate from a different request with the same ID. In protocol names, a *letter* is an inbox item,
 //! a *link* is a share link, and *kept* refers to a blob that the cluster stores.
 
-use image_cloud_base::id::UserId;
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::inbox::{InboxAction, InboxLedgerCommand, InboxOutcome};
-use image_cloud_base::protocol::ledger::{
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::id::UserId;
+use image_cloud_protocol::inbox::{InboxAction, InboxLedgerCommand, InboxOutcome};
+use image_cloud_protocol::ledger::{
     CommandCaller, KvOperation, LedgerCommandOutput, LedgerCommandRejection, LedgerCommandResult, LedgerError,
     LedgerRequest, LedgerWriteCommand,
 };
-use image_cloud_base::protocol::rights::ImageRightsCommand;
-use image_cloud_base::protocol::share_links::{ShareLinkAction, ShareLinkCommand};
-use image_cloud_base::protocol::user::{SignatureKeyAndTime, UserAccountCommand};
+use image_cloud_protocol::rights::ImageRightsCommand;
+use image_cloud_protocol::share_links::{ShareLinkAction, ShareLinkCommand};
+use image_cloud_protocol::user::{SignatureKeyAndTime, UserAccountCommand};
 
 use super::Ledger;
 use super::dedup::{DedupLookup, RequestFingerprint, WriteKey, fingerprint};

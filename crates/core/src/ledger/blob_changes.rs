@@ -3,7 +3,7 @@
 //! A node must store every blob (encrypted file) that an offer or a share link references. By comparing the ledger with
 //! an earlier state of it, the node updates its list of those blobs without scanning all references.
 
-use image_cloud_base::protocol::blobs::BlobRef;
+use image_cloud_protocol::blobs::BlobRef;
 
 use super::Ledger;
 

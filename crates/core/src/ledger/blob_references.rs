@@ -5,9 +5,9 @@
 
 use std::collections::BTreeSet;
 
-use image_cloud_base::id::UserId;
-use image_cloud_base::protocol::blobs::BlobRef;
-use image_cloud_base::protocol::ledger::LedgerError;
+use image_cloud_protocol::blobs::BlobRef;
+use image_cloud_protocol::id::UserId;
+use image_cloud_protocol::ledger::LedgerError;
 
 use super::Ledger;
 use super::blobs::BlobRefCounts;

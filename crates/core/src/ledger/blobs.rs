@@ -3,8 +3,8 @@
 //! A *blob* is an encrypted file. An *offer* is an inbox item that shares an image with another user. The offer table
 //! here and the share link table each count their references in a `BlobRefCounts`.
 
-use image_cloud_base::id::UserId;
-use image_cloud_base::protocol::blobs::{BlobRef, OfferBlob};
+use image_cloud_protocol::blobs::{BlobRef, OfferBlob};
+use image_cloud_protocol::id::UserId;
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Serialize};

@@ -3,11 +3,11 @@
 //! Besides its tables, the ledger caches the results of recent writes for deduplication (*dedup*): a retry gets the
 //! cached result instead of being applied again.
 
-use image_cloud_base::protocol::backup::RecordCounts;
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::ledger::{CommandCaller, LedgerRequest, LedgerWriteCommand};
-use image_cloud_base::protocol::rights::ImageRightsAction;
-use image_cloud_base::protocol::share_links::ShareLinkAction;
+use image_cloud_protocol::backup::RecordCounts;
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::ledger::{CommandCaller, LedgerRequest, LedgerWriteCommand};
+use image_cloud_protocol::rights::ImageRightsAction;
+use image_cloud_protocol::share_links::ShareLinkAction;
 
 use super::Ledger;
 

@@ -2,18 +2,18 @@
 
 use std::collections::BTreeSet;
 
-use image_cloud_base::id::{ImageId, NodeId, RequestId, UserId};
-use image_cloud_base::protocol::blobs::{BlobRef, FileHash, OfferBlob};
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::inbox::{InboxAction, InboxItemKind, InboxLedgerCommand, NewInboxItem, UserPresence};
-use image_cloud_base::protocol::ledger::{
+use image_cloud_protocol::blobs::{BlobRef, FileHash, OfferBlob};
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::codec;
+use image_cloud_protocol::id::{ImageId, NodeId, RequestId, UserId};
+use image_cloud_protocol::inbox::{InboxAction, InboxItemKind, InboxLedgerCommand, NewInboxItem, UserPresence};
+use image_cloud_protocol::ledger::{
     CommandCaller, FencedRequest, LedgerCommandResult, LedgerError, LedgerRequest, LedgerTime, LedgerWriteCommand,
 };
-use image_cloud_base::protocol::owner::{OwnerAction, OwnerCommand, RecordPart, RecordWrite};
-use image_cloud_base::protocol::rights::{ImageRightsAction, ImageRightsCommand, UnwrappedAccessTerms};
-use image_cloud_base::protocol::share_links::{NewShareLink, ShareLinkAction, ShareLinkChange, ShareLinkCommand};
-use image_cloud_base::protocol::user::{
+use image_cloud_protocol::owner::{OwnerAction, OwnerCommand, RecordPart, RecordWrite};
+use image_cloud_protocol::rights::{ImageRightsAction, ImageRightsCommand, UnwrappedAccessTerms};
+use image_cloud_protocol::share_links::{NewShareLink, ShareLinkAction, ShareLinkChange, ShareLinkCommand};
+use image_cloud_protocol::user::{
     InvitationId, MAX_SIGNATURE_SKEW_MS, PublicKey, RegistrationAuthorization, SignatureKeyAndTime, UnixMillis,
     UserAccountCommand, UserPublicKeys,
 };

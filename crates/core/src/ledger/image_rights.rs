@@ -38,14 +38,14 @@
 
 mod balances;
 
-use image_cloud_base::id::{ImageId, RequestId, UserId};
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::ledger::LedgerError;
-use image_cloud_base::protocol::rights::{
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::id::{ImageId, RequestId, UserId};
+use image_cloud_protocol::ledger::LedgerError;
+use image_cloud_protocol::rights::{
     ImageAuditEntry, ImageRightsAction, ImageRightsCommand, ImageRightsOutcome, ImageRightsRecord, Link,
     UnwrappedAccessTerms, ViewBalance, check_rights, genesis_hash,
 };
-use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_protocol::user::UnixMillis;
 use imbl::{OrdMap, OrdSet, Vector};
 use serde::{Deserialize, Serialize};
 

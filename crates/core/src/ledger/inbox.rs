@@ -14,16 +14,16 @@
 //! In protocol names, *kept* refers to such a blob, an item's `matter` says whether it is a view request or an offer,
 //! and its `terms` are the image's owner, initial rights and expiry.
 
-use image_cloud_base::id::{ImageId, RequestId, UserId};
-use image_cloud_base::protocol::blobs::OfferBlob;
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::inbox::{
+use image_cloud_protocol::blobs::OfferBlob;
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::id::{ImageId, RequestId, UserId};
+use image_cloud_protocol::inbox::{
     INBOX_ITEM_TTL_MS, InboxAction, InboxItemKind, InboxItemState, InboxLedgerCommand, InboxOutcome, MAX_OPEN_OFFERS,
     MAX_OPEN_REQUESTS, NewInboxItem, PRESENCE_TTL_MS, UserPresence,
 };
-use image_cloud_base::protocol::ledger::LedgerError;
-use image_cloud_base::protocol::rights::{ImageRightsAction, ImageRightsCommand};
-use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_protocol::ledger::LedgerError;
+use image_cloud_protocol::rights::{ImageRightsAction, ImageRightsCommand};
+use image_cloud_protocol::user::UnixMillis;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 

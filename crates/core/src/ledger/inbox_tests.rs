@@ -2,18 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use image_cloud_base::id::{ImageId, NodeId, RequestId, UserId};
-use image_cloud_base::protocol::blobs::{BlobRef, OfferBlob};
-use image_cloud_base::protocol::inbox::{
+use image_cloud_protocol::blobs::{BlobRef, OfferBlob};
+use image_cloud_protocol::id::{ImageId, NodeId, RequestId, UserId};
+use image_cloud_protocol::inbox::{
     FileHash, INBOX_ITEM_TTL_MS, InboxAction, InboxItemKind, InboxItemState, InboxLedgerCommand, MAX_OPEN_REQUESTS,
     NewInboxItem, PRESENCE_TTL_MS, UserPresence,
 };
-use image_cloud_base::protocol::ledger::{
+use image_cloud_protocol::ledger::{
     CommandCaller, LedgerCommandOutput, LedgerError, LedgerRequest, LedgerWriteCommand,
 };
-use image_cloud_base::protocol::rights::UnwrappedAccessTerms;
-use image_cloud_base::protocol::share_links::{NewShareLink, ShareLinkAction, ShareLinkCommand, VIEW_TTL_MS};
-use image_cloud_base::protocol::user::{
+use image_cloud_protocol::rights::UnwrappedAccessTerms;
+use image_cloud_protocol::share_links::{NewShareLink, ShareLinkAction, ShareLinkCommand, VIEW_TTL_MS};
+use image_cloud_protocol::user::{
     PublicKey, RegistrationAuthorization, SignatureKeyAndTime, UserAccountCommand, UserPublicKeys,
 };
 

@@ -5,7 +5,7 @@
 //! (`leader_clock.rs`). The *revision* is a counter that advances with every change to the table.
 
 use bytes::Bytes;
-use image_cloud_base::protocol::ledger::{
+use image_cloud_protocol::ledger::{
     KvOperation, KvOperationResult, KvPrecondition, LedgerCommandRejection, LedgerError, LedgerTime, VersionedKeyValue,
 };
 use imbl::{OrdMap, OrdSet};

@@ -2,7 +2,7 @@
 //!
 //! Each part has a getter, and a `with_…` method that attaches the part when a snapshot is read.
 
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::cluster_version::ClusterVersion;
 
 use super::{
     ImageTombstoneTable, InboxTable, Ledger, OwnerTable, ShareLinkTable, UploadTable, UserKeyResetTable,

@@ -11,9 +11,9 @@
 //! since the last entry, which is at most [`IDLE_TICK_INTERVAL_MS`] if any expiry is pending. Keys may outlive their
 //! TTL by that much until ledger time catches up with the wall clock.
 
-use image_cloud_base::id::Term;
-use image_cloud_base::protocol::ledger::LedgerTime;
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::id::Term;
+use image_cloud_protocol::ledger::LedgerTime;
+use image_cloud_protocol::time::MonotonicTime;
 
 /// Limits slewing toward the wall clock to one part in this many (1%).
 const MAX_DRIFT_DIVISOR: u64 = 100;

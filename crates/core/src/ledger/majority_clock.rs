@@ -20,11 +20,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use image_cloud_base::id::MemberId;
-use image_cloud_base::protocol::membership::majority;
-use image_cloud_base::protocol::status::ClockSkew;
-use image_cloud_base::protocol::user::{MAX_SIGNATURE_SKEW_MS, UnixMillis};
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::id::MemberId;
+use image_cloud_protocol::membership::majority;
+use image_cloud_protocol::status::ClockSkew;
+use image_cloud_protocol::time::MonotonicTime;
+use image_cloud_protocol::user::{MAX_SIGNATURE_SKEW_MS, UnixMillis};
 
 /// Offset from cluster time beyond which a clock is considered skewed, in milliseconds. It is half the offset at which
 /// signatures are rejected, so operators are warned first. Healthy clocks differ by less than a second, including

@@ -44,11 +44,11 @@ mod uploads;
 mod users;
 mod withdrawn_blobs;
 
-use image_cloud_base::id::{RequestId, UserId};
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::ledger::{KvChange, LedgerTime};
-use image_cloud_base::protocol::rights::ImageRightsCommand;
-use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::id::{RequestId, UserId};
+use image_cloud_protocol::ledger::{KvChange, LedgerTime};
+use image_cloud_protocol::rights::ImageRightsCommand;
+use image_cloud_protocol::user::UnixMillis;
 use serde::{Deserialize, Serialize};
 
 pub use self::blobs::OfferBlobTable;

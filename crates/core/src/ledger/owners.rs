@@ -9,10 +9,10 @@
 //! The fence belongs to the owner and not to an image, because a revocation often finds nothing to change: the grant
 //! that it must stop has not arrived yet.
 
-use image_cloud_base::id::UserId;
-use image_cloud_base::protocol::blobs::BlobRef;
-use image_cloud_base::protocol::ledger::{LedgerError, LedgerWriteCommand};
-use image_cloud_base::protocol::owner::{MAX_RECORD_FOOTPRINT_BYTES, OwnerAction, RecordPart, RecordWrite};
+use image_cloud_protocol::blobs::BlobRef;
+use image_cloud_protocol::id::UserId;
+use image_cloud_protocol::ledger::{LedgerError, LedgerWriteCommand};
+use image_cloud_protocol::owner::{MAX_RECORD_FOOTPRINT_BYTES, OwnerAction, RecordPart, RecordWrite};
 use imbl::{OrdMap, Vector};
 use serde::{Deserialize, Serialize};
 

@@ -2,16 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::id::{ImageId, NodeId, UserId};
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::ledger::{
-    CommandCaller, FencedRequest, LedgerError, LedgerRequest, LedgerWriteCommand,
-};
-use image_cloud_base::protocol::owner::{
-    MAX_RECORD_FOOTPRINT_BYTES, OwnerAction, OwnerCommand, RecordPart, RecordWrite,
-};
-use image_cloud_base::protocol::rights::{ImageRightsAction, ImageRightsCommand, UnwrappedAccessTerms};
-use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::id::{ImageId, NodeId, UserId};
+use image_cloud_protocol::ledger::{CommandCaller, FencedRequest, LedgerError, LedgerRequest, LedgerWriteCommand};
+use image_cloud_protocol::owner::{MAX_RECORD_FOOTPRINT_BYTES, OwnerAction, OwnerCommand, RecordPart, RecordWrite};
+use image_cloud_protocol::rights::{ImageRightsAction, ImageRightsCommand, UnwrappedAccessTerms};
+use image_cloud_protocol::user::UnixMillis;
 use rand::RngExt;
 
 use super::Ledger;

@@ -5,12 +5,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::ledger::{
-    KvChange, LedgerCommandResult, LedgerError, LedgerWriteCommand, VersionedKeyValue,
-};
-use image_cloud_base::protocol::rights::{ImageAuditEntry, ImageRightsRecord, UnwrappedAccessTerms};
-use image_cloud_base::protocol::user::{InvitationId, UnixMillis, User};
+use image_cloud_protocol::id::{ImageId, UserId};
+use image_cloud_protocol::ledger::{KvChange, LedgerCommandResult, LedgerError, LedgerWriteCommand, VersionedKeyValue};
+use image_cloud_protocol::rights::{ImageAuditEntry, ImageRightsRecord, UnwrappedAccessTerms};
+use image_cloud_protocol::user::{InvitationId, UnixMillis, User};
 
 use super::{KvPage, Ledger, ShareLinkRecord};
 

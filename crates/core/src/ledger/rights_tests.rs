@@ -2,16 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use image_cloud_base::id::{ImageId, NodeId, RequestId, UserId, UserKeyId};
-use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::ledger::{
+use image_cloud_protocol::codec;
+use image_cloud_protocol::id::{ImageId, NodeId, RequestId, UserId, UserKeyId};
+use image_cloud_protocol::ledger::{
     CommandCaller, LedgerCommandOutput, LedgerCommandResult, LedgerError, LedgerRequest, LedgerWriteCommand,
 };
-use image_cloud_base::protocol::rights::{
+use image_cloud_protocol::rights::{
     ImageRightsAction, ImageRightsCommand, ImageRightsOutcome, MAX_RIGHTS, MAX_VIEWS, UnwrappedAccessTerms,
     ViewBalance, genesis_hash,
 };
-use image_cloud_base::protocol::user::{
+use image_cloud_protocol::user::{
     InvitationId, MAX_SIGNATURE_SKEW_MS, PublicKey, RegistrationAuthorization, SignatureKeyAndTime, UserAccountCommand,
     UserPublicKeys,
 };

@@ -10,10 +10,10 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::id::{ImageId, RequestId, UserId};
-use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
-use image_cloud_base::protocol::share_links::NewShareLink;
-use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_protocol::blobs::{BlobRef, FileHash};
+use image_cloud_protocol::id::{ImageId, RequestId, UserId};
+use image_cloud_protocol::share_links::NewShareLink;
+use image_cloud_protocol::user::UnixMillis;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 

@@ -5,7 +5,7 @@ use std::fmt;
 use std::marker::PhantomData;
 
 use bytes::Bytes;
-use image_cloud_base::protocol::ledger::LedgerTime;
+use image_cloud_protocol::ledger::LedgerTime;
 use imbl::{OrdMap, OrdSet, Vector};
 use serde::de::{Error, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};

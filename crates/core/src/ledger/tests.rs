@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::ledger::{
+use image_cloud_protocol::codec;
+use image_cloud_protocol::id::RequestId;
+use image_cloud_protocol::ledger::{
     KvOperation, KvOperationResult, KvPrecondition, LedgerCommandResult, LedgerError, LedgerWriteCommand,
 };
 use rand::rngs::SmallRng;

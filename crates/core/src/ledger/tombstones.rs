@@ -9,8 +9,8 @@
 //! The table is bounded. Evicting a tombstone raises the *floor* to its expiry, and every wrap that expires at or below
 //! the floor is rejected. The earliest expiry is evicted first, so the floor normally stays far in the past.
 
-use image_cloud_base::id::ImageId;
-use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_protocol::id::ImageId;
+use image_cloud_protocol::user::UnixMillis;
 use imbl::OrdSet;
 use serde::{Deserialize, Serialize};
 

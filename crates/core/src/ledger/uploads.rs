@@ -20,9 +20,9 @@
 //!
 //! All durations are in ledger time (`leader_clock.rs`), so a clock jump does not affect them.
 
-use image_cloud_base::id::UserId;
-use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
-use image_cloud_base::protocol::ledger::{LedgerError, LedgerTime};
+use image_cloud_protocol::blobs::{BlobRef, FileHash};
+use image_cloud_protocol::id::UserId;
+use image_cloud_protocol::ledger::{LedgerError, LedgerTime};
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
@@ -280,7 +280,7 @@ mod tests {
     use std::collections::BTreeMap;
     use std::ops::Range;
 
-    use image_cloud_base::protocol::codec;
+    use image_cloud_protocol::codec;
     use rand::rngs::SmallRng;
     use rand::{RngExt, SeedableRng};
 

@@ -9,10 +9,10 @@
 //! A *key reset* lets a user who has lost their keys register their name again with new ones. A user's ID is
 //! derived from the keys with which they first registered, and stays the same when their keys change.
 
-use image_cloud_base::id::{RequestId, UserId, UserKeyId};
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::ledger::{CommandCaller, LedgerError, LedgerWriteCommand};
-use image_cloud_base::protocol::user::{
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::id::{RequestId, UserId, UserKeyId};
+use image_cloud_protocol::ledger::{CommandCaller, LedgerError, LedgerWriteCommand};
+use image_cloud_protocol::user::{
     InvitationId, MAX_SIGNATURE_SKEW_MS, RegistrationAuthorization, SignatureKeyAndTime, UnixMillis, User,
     UserAccountCommand, UserPublicKeys,
 };

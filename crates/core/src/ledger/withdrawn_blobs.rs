@@ -7,8 +7,8 @@
 //! No command reads this table. Snapshots include it from cluster version 9; before that, each node knows only the
 //! withdrawals in its own log.
 
-use image_cloud_base::protocol::blobs::FileHash;
-use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_protocol::blobs::FileHash;
+use image_cloud_protocol::user::UnixMillis;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 

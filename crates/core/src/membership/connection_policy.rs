@@ -13,9 +13,9 @@
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::id::{LogPosition, MemberId, NodeId, Term};
-use image_cloud_base::protocol::peer_frame::{HandshakeRejection, PeerHandshakeRequest, PeerTrafficClass};
-use image_cloud_base::protocol::status::StaleData;
+use image_cloud_protocol::id::{LogPosition, MemberId, NodeId, Term};
+use image_cloud_protocol::peer_frame::{HandshakeRejection, PeerHandshakeRequest, PeerTrafficClass};
+use image_cloud_protocol::status::StaleData;
 use thiserror::Error;
 
 use super::Membership;
@@ -236,8 +236,8 @@ pub fn admit(
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::Incarnation;
-    use image_cloud_base::protocol::peer_frame::RaftConnectionKind;
+    use image_cloud_protocol::id::Incarnation;
+    use image_cloud_protocol::peer_frame::RaftConnectionKind;
 
     use super::*;
 

@@ -1,4 +1,4 @@
-use image_cloud_base::id::Term;
+use image_cloud_protocol::id::Term;
 
 use super::*;
 

@@ -8,8 +8,8 @@
 
 use std::collections::BTreeSet;
 
-use image_cloud_base::id::KeyId;
-use image_cloud_base::protocol::secret_sync::RetirementCounts;
+use image_cloud_protocol::id::KeyId;
+use image_cloud_protocol::secret_sync::RetirementCounts;
 use serde::{Deserialize, Serialize};
 
 /// What the nodes of one secrets directory know about retirements.

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use image_cloud_base::id::KeyId;
-use image_cloud_base::protocol::secret_sync::{TokenDigest, TokenHistory, TokenText};
 use image_cloud_base::test_effort::quick_or_thorough;
+use image_cloud_protocol::id::KeyId;
+use image_cloud_protocol::secret_sync::{TokenDigest, TokenHistory, TokenText};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 

@@ -18,7 +18,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use image_cloud_base::protocol::secret_sync::{TokenDigest, TokenHistory, TokenText};
+use image_cloud_protocol::secret_sync::{TokenDigest, TokenHistory, TokenText};
 use serde::{Deserialize, Serialize};
 
 /// The rank of the token that a cluster was created with, in a new history.

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::id::{NodeId, NodeLoad};
+use image_cloud_protocol::id::{NodeId, NodeLoad};
 
 use crate::analyze::report::LoadTestReport;
 
@@ -157,8 +157,7 @@ fn find_outlier(shares: &[NodeShare]) -> Option<&NodeShare> {
 mod tests {
     use super::*;
     use crate::cluster::node_stats::NodeConditions;
-    use crate::test_fixtures::build_report;
-    use crate::test_fixtures::success_record;
+    use crate::test_fixtures::{build_report, success_record};
 
     /// Describes a run in which the nodes, with delays of 50, 50 and 500 ms, served `counts` requests.
     fn describe(counts: [u64; 3], is_delay_known: bool) -> String {

@@ -7,9 +7,9 @@
 //! link to a node, and only such a link has a known bandwidth. A local node runs on this computer.
 
 use image_cloud_base::cli::variants;
-use image_cloud_base::id::NodeId;
 use image_cloud_client::jobs::PlacementPolicy;
 use image_cloud_client::observe::describe_events::format_nodes;
+use image_cloud_protocol::id::NodeId;
 
 use super::report::{Bottleneck, LoadTestReport};
 use super::target_rate::is_rate_sustained;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::id::NodeId;
+use image_cloud_protocol::id::NodeId;
 use serde::Serialize;
 
 use super::statistics::TimelineBucket;

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use image_cloud_base::id::NodeId;
+use image_cloud_protocol::id::NodeId;
 
 use super::noise::{Estimate, StandardError, squared_relative_deviations};
 use super::report::{LoadTestReport, RunReport};

@@ -4,8 +4,8 @@
 
 use std::collections::BTreeSet;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::units::format::format_list;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::units::format::format_list;
 
 use super::failure::NodeFailureReport;
 use super::report::RunReport;

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::protocol::node_counters::MessageCounts;
+use image_cloud_protocol::node_counters::MessageCounts;
 
 use super::leadership::Election;
 use super::report::LoadTestReport;

@@ -1,7 +1,7 @@
 //! A node's failure, as the report describes it.
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::status::ElectedCoordinator;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::status::ElectedCoordinator;
 use serde::{Deserialize, Serialize};
 
 /// One failure of one node. Times are seconds since the load started.

@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
+use image_cloud_protocol::id::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::failure::NodeFailureReport;

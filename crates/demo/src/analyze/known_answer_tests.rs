@@ -6,9 +6,9 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
 use image_cloud_base::test_effort::quick_or_thorough;
 use image_cloud_client::JobTimes;
+use image_cloud_protocol::id::NodeId;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};

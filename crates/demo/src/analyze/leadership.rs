@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::id::{NodeId, Term};
-use image_cloud_base::protocol::election::ElectionResult;
-use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
-use image_cloud_base::protocol::status::ElectedCoordinator;
+use image_cloud_protocol::election::ElectionResult;
+use image_cloud_protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_protocol::id::{NodeId, Term};
+use image_cloud_protocol::status::ElectedCoordinator;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::history::confirmed_by;
@@ -101,7 +101,7 @@ impl<'a> TermHistory<'a> {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::protocol::election::ElectionCause;
+    use image_cloud_protocol::election::ElectionCause;
 
     use super::*;
     use crate::test_fixtures::{START_UNIX_MS, election_event, event};

@@ -1,6 +1,6 @@
 //! Infers from a run's failures when the cluster had no coordinator, and what that meant for the placement of jobs.
 
-use image_cloud_base::id::NodeId;
+use image_cloud_protocol::id::NodeId;
 
 use super::leadership::Election;
 use super::report::LoadTestReport;

@@ -6,9 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::units::format::{format_rate as format_bit_rate, pluralize};
 use image_cloud_client::observe::describe_events::{describe_election_reason, describe_win};
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::units::format::{format_rate as format_bit_rate, pluralize};
 
 use super::balance::{describe_balance, format_share};
 use super::failure::{Failover, NodeFailureReport, NodeRole};
@@ -471,16 +471,15 @@ pub(crate) fn period_metrics(period: &FailurePeriodMetrics) -> [String; 5] {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::protocol::election::ElectionCause;
-    use image_cloud_base::protocol::event::NodeEvent;
+    use image_cloud_protocol::election::ElectionCause;
+    use image_cloud_protocol::event::NodeEvent;
 
     use super::*;
     use crate::analyze::target_rate::is_rate_sustained;
     use crate::cluster::history::Silence;
     use crate::load::generator_limits::GeneratorLimitHit;
     use crate::load::request_record::LoadRequestRecord;
-    use crate::test_fixtures::{self, START_UNIX_MS};
-    use crate::test_fixtures::{build_report, sample_report};
+    use crate::test_fixtures::{self, START_UNIX_MS, build_report, sample_report};
 
     #[test]
     fn summary_names_failed_node_and_successor() {

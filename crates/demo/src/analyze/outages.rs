@@ -18,9 +18,9 @@ mod failover;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use image_cloud_base::id::{NodeId, Term};
-use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
-use image_cloud_base::protocol::status::NodeState;
+use image_cloud_protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_protocol::id::{NodeId, Term};
+use image_cloud_protocol::status::NodeState;
 
 use self::failover::failure_report;
 use super::failure::{NO_REASON, NodeCatchUpStats, NodeFailureReport, NodeUnavailabilityKind};
@@ -464,9 +464,9 @@ mod overlap_tests;
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::protocol::election::ElectionCause;
-    use image_cloud_base::protocol::network_faults::NetworkLinkFault;
     use image_cloud_client::JobPlacementSource;
+    use image_cloud_protocol::election::ElectionCause;
+    use image_cloud_protocol::network_faults::NetworkLinkFault;
 
     use super::*;
     use crate::analyze::leadership::extract_elections;

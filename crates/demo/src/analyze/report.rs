@@ -9,8 +9,8 @@
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::id::{NodeId, NodeLoad};
-use image_cloud_base::protocol::node_counters::MessageCounts;
+use image_cloud_protocol::id::{NodeId, NodeLoad};
+use image_cloud_protocol::node_counters::MessageCounts;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use image_cloud_base::cli::ShellSyntax;
-use image_cloud_base::protocol::event::NodeEvent;
+use image_cloud_protocol::event::NodeEvent;
 
 use super::backlog::BacklogMeter;
 use super::balance::describe_simulated_loads;

@@ -12,7 +12,7 @@
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::id::NodeId;
+use image_cloud_protocol::id::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::history::{HeartbeatGap, MAX_HEARTBEAT_GAP_MS, Silence};

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
 use image_cloud_client::JobPlacementSource;
 pub use image_cloud_client::latency::{LatencyDistribution, LatencySummary};
+use image_cloud_protocol::id::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::load::request_record::{LoadRequestOutcome, LoadRequestRecord};

@@ -4,7 +4,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use image_cloud_base::units::parse::parse_duration;
+use image_cloud_protocol::units::parse::parse_duration;
 
 use crate::record::metrics::LoadTestMetrics;
 

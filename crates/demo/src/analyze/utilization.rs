@@ -4,7 +4,7 @@
 //! average. Shares run from 0 to 1. `None` means that a value was not measured. A link is the network connection
 //! between the load generator and a node.
 
-use image_cloud_base::id::NodeId;
+use image_cloud_protocol::id::NodeId;
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

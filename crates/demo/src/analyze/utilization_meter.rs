@@ -14,7 +14,7 @@
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::id::NodeId;
+use image_cloud_protocol::id::NodeId;
 
 use super::report::LoadTestReport;
 use super::utilization::{NodeUtilization, ProcessorShares, QuotaUse, Utilization};

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use image_cloud_base::config::ClusterConfig;
 use image_cloud_base::config::secrets::{ADMIN_TOKEN_FILE, CA_CERT_FILE, CLUSTER_KEY_FILE, read_certificates};
-use image_cloud_base::id::NodeId;
+use image_cloud_protocol::id::NodeId;
 
 use super::tests::matches;
 use super::*;

@@ -6,7 +6,7 @@ use std::ffi::OsStr;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command};
-use image_cloud_base::units::parse::integer_parser;
+use image_cloud_protocol::units::parse::integer_parser;
 
 use crate::record::command::RunCommand;
 use crate::sweep::axis::Axis;

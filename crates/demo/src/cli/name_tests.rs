@@ -3,9 +3,9 @@
 use clap::ValueEnum;
 use image_cloud_base::cli::variants;
 use image_cloud_base::config::{ElectionConfig, ElectionStrategyName};
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::job::ImageJobKind;
 use image_cloud_client::jobs::PlacementPolicy;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::job::ImageJobKind;
 use serde::Serialize;
 use serde_json::{Value, json};
 

@@ -4,7 +4,7 @@
 //! query bounds the offset. The bounds of all queries are intersected, which lets the fastest ones decide. Unlike an
 //! average, the result holds on congested and asymmetric links.
 
-use image_cloud_base::id::NodeId;
+use image_cloud_protocol::id::NodeId;
 use serde::{Deserialize, Serialize};
 
 /// Old bounds widen by this fraction of their age, because two clocks drift apart.

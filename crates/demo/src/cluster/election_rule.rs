@@ -1,7 +1,7 @@
 //! `--election`: selects the rule by which the demo's nodes elect their coordinator, so that runs can compare rules.
 
 use image_cloud_base::config::{ElectionConfig, ElectionStrategyName};
-use image_cloud_base::id::NodeId;
+use image_cloud_protocol::id::NodeId;
 use serde::{Deserialize, Serialize};
 
 // `--election raft` uses the election timeouts of the Raft paper. The nodes' default timings are much longer, because

@@ -5,11 +5,11 @@
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::election::ElectionResult;
-use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
-use image_cloud_base::protocol::narration;
-use image_cloud_base::protocol::status::NodeState;
+use image_cloud_protocol::election::ElectionResult;
+use image_cloud_protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::narration;
+use image_cloud_protocol::status::NodeState;
 
 use super::clock_offset::Exchange;
 use crate::format::{format_ms, format_ms_with_error, printable, seconds_since};
@@ -226,8 +226,8 @@ pub(crate) fn format_line(start_unix_ms: u64, at_unix_ms: u64, text: &str) -> St
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::Term;
-    use image_cloud_base::protocol::status::ElectedCoordinator;
+    use image_cloud_protocol::id::Term;
+    use image_cloud_protocol::status::ElectedCoordinator;
 
     use super::*;
     use crate::test_fixtures::{self, START_UNIX_MS as START};

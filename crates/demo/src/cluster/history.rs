@@ -10,13 +10,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use image_cloud_base::id::{NodeId, Term};
-use image_cloud_base::protocol::election::ElectionResult;
-use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
-use image_cloud_base::protocol::reported_settings::ReportedSettings;
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus, PeerStatus};
 use image_cloud_client::api::node_poll::ClockedStatus;
 use image_cloud_client::api::{NodeStatusResult, confirmed_coordinator};
+use image_cloud_protocol::election::ElectionResult;
+use image_cloud_protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_protocol::id::{NodeId, Term};
+use image_cloud_protocol::reported_settings::ReportedSettings;
+use image_cloud_protocol::status::{ElectedCoordinator, NodeState, NodeStatus, PeerStatus};
 use serde::{Deserialize, Serialize};
 
 use super::clock_offset::{Exchange, NodeClock, OffsetBounds};

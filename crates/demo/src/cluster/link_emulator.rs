@@ -11,8 +11,9 @@ use std::time::Duration;
 
 use image_cloud_base::platform::net;
 use image_cloud_base::platform::process::threads;
-use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::time::now;
 use image_cloud_base::timer::sleep_precisely_until;
+use image_cloud_protocol::time::MonotonicTime;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};

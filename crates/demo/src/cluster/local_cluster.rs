@@ -17,15 +17,15 @@ use image_cloud_base::config::secrets::{ClusterKeyBytes, NodeSecrets, SecretsErr
 use image_cloud_base::config::{ClusterConfig, ConfigError, ConfiguredNode, FailureConfig, JobsConfig};
 use image_cloud_base::exit_code;
 use image_cloud_base::fs::mark_temporary;
-use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::fs::{create_new_private_directory, remove_dir_all};
 use image_cloud_base::platform::process::own_program;
-use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_base::task::spawn;
 use image_cloud_client::ClientSettings;
 use image_cloud_client::node_runner::{CombinedNodeLog, NodeProcesses, StdinHandles, find_free_addresses};
 use image_cloud_core::election::BootstrapMode;
 use image_cloud_node::daemon::{self, NodeOptions};
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::membership::MemberAddresses;
 use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use image_cloud_base::id::NodeId;
+use image_cloud_protocol::id::NodeId;
 
 /// All members of a cluster, including those that have never responded to the load generator.
 #[derive(Clone, Debug, Default)]

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use image_cloud_base::id::{NodeId, NodeLoad};
+use image_cloud_protocol::id::{NodeId, NodeLoad};
 use serde::{Deserialize, Serialize};
 
 use crate::bounded_series::{BoundedSeries, Merge};

@@ -1,7 +1,7 @@
 //! What the nodes report about their work and capacity.
 
-use image_cloud_base::id::{NodeId, NodeLoad};
-use image_cloud_base::protocol::status::{NodeState, NodeStatus};
+use image_cloud_protocol::id::{NodeId, NodeLoad};
+use image_cloud_protocol::status::{NodeState, NodeStatus};
 use serde::{Deserialize, Serialize};
 
 /// CPU time and memory usage of a process.

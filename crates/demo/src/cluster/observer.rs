@@ -9,14 +9,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{self, BoxStream, StreamExt};
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
-use image_cloud_base::protocol::reported_settings::ReportedSettings;
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus};
-use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::time::now;
 use image_cloud_client::api::NodeStatusResult;
 use image_cloud_client::observe::{ClusterOverview, ClusterPollResult};
 use image_cloud_client::{ClientError, ClientSettings};
+use image_cloud_protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::reported_settings::ReportedSettings;
+use image_cloud_protocol::status::{ElectedCoordinator, NodeState, NodeStatus};
+use image_cloud_protocol::time::MonotonicTime;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
 use super::clock_offset::Exchange;
@@ -303,7 +304,7 @@ mod test_fixtures;
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::Term;
+    use image_cloud_protocol::id::Term;
 
     use super::*;
 

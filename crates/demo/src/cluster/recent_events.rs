@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use image_cloud_base::protocol::event::NodeEvent;
+use image_cloud_protocol::event::NodeEvent;
 
 /// An idle demo has about ten events per minute, so a reader can pause for eight hours without missing one.
 const MAX_EVENTS: usize = 5000;

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use futures::stream::{FuturesUnordered, StreamExt};
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::kv::StateHashResponse;
-use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::now;
 use image_cloud_client::Cluster;
 use image_cloud_client::api::NodeStatusResult;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::kv::StateHashResponse;
+use image_cloud_protocol::status::NodeState;
 
 use super::replica_comparison::{ReplicaComparison, index_with_different_hashes};
 

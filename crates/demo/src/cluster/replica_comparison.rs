@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::kv::StateHashResponse;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::kv::StateHashResponse;
 use serde::{Deserialize, Serialize};
 
 /// The state of the replicas after a run's load. The default means that no node was asked.

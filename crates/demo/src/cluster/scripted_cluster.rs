@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use image_cloud_base::config::{FailureConfig, JobsConfig};
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus};
 use image_cloud_base::time::now;
 use image_cloud_client::{ClientSettings, Cluster};
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::status::{ElectedCoordinator, NodeState, NodeStatus};
 
 use super::local_cluster::{LocalCluster, LocalClusterError, LocalClusterSettings, NodeLogEcho};
 

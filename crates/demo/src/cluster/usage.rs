@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::node_counters::{MessageCounts, NodeCounters};
-use image_cloud_base::protocol::status::NodeStatus;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::node_counters::{MessageCounts, NodeCounters};
+use image_cloud_protocol::status::NodeStatus;
 use serde::{Deserialize, Serialize};
 
 /// [`BusyTime`] keeps its readings at least 1/`RESOLUTION` of the elapsed time apart. The spacing thus grows with the

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use image_cloud_base::units::format::format_list;
+use image_cloud_protocol::units::format::format_list;
 
 use super::rows::Row;
 use super::side::Side;

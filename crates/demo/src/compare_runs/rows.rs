@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 
-use image_cloud_base::id::NodeId;
+use image_cloud_protocol::id::NodeId;
 
 use super::side::{Measurement, Side};
 use crate::analyze::comparison::{BucketMetric, response_percent, success_rate, success_rate_noise};

@@ -1,6 +1,6 @@
 //! One of the two results of a comparison, and the measurements that its runs give.
 
-use image_cloud_base::id::NodeId;
+use image_cloud_protocol::id::NodeId;
 
 use crate::analyze::comparison::{BucketMetric, median, standard_error};
 use crate::analyze::judge::{Evidence, MeasuredLoad};

@@ -8,10 +8,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use futures::stream::{self, StreamExt};
 use image_cloud_base::config::ConfiguredNode;
-use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::console::HAS_POSIX_SHELL;
 use image_cloud_base::time::now;
-use image_cloud_base::units::format::format_list;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::units::format::format_list;
 
 use super::kv_helpers::{RevisionsByKey, find_missing, put, write};
 use super::lesson_cluster::{LessonCluster, format_node_list, nodes_except};

@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use image_cloud_base::id::{NodeId, Term};
-use image_cloud_base::protocol::event::NodeEventKind;
-use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
-use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_base::time::unix_millis;
-use image_cloud_base::units::format::format_list;
 use image_cloud_client::SimulatedFailureTarget;
+use image_cloud_protocol::event::NodeEventKind;
+use image_cloud_protocol::id::{NodeId, Term};
+use image_cloud_protocol::state_sync::SimulateFailureRequest;
+use image_cloud_protocol::status::ElectedCoordinator;
+use image_cloud_protocol::units::format::format_list;
 
 use super::lesson_cluster::{LessonCluster, all_nodes, nodes_except};
 use super::transcript::{LessonStep, LessonTranscript};

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result};
-use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation, KvWriteResponse};
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::{ClientError, Cluster, ReadConsistency};
+use image_cloud_protocol::kv::{KvAtomicBatch, KvBatchOperation, KvWriteResponse};
 
 /// Maps each key to the revision of its last write.
 pub type RevisionsByKey = BTreeMap<String, u64>;

@@ -4,12 +4,12 @@ use std::ops::{Deref, DerefMut};
 use std::path::Path;
 
 use anyhow::Result;
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
-use image_cloud_base::protocol::kv::StateHashResponse;
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeStatus};
 use image_cloud_client::observe::{ClusterObserver, RaftLogComparison, RaftLogComparisonRow};
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::kv::StateHashResponse;
+use image_cloud_protocol::status::{ElectedCoordinator, NodeStatus};
 
 use crate::cluster::replica_check::wait_for_convergence;
 use crate::cluster::scripted_cluster::ScriptedCluster;

@@ -7,14 +7,14 @@ use std::collections::BTreeSet;
 
 use anyhow::{Result, bail, ensure};
 use futures::future::try_join_all;
-use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::console::HAS_POSIX_SHELL;
-use image_cloud_base::protocol::kv::KvBatchOperation;
-use image_cloud_base::protocol::ledger::KvOperationResult;
-use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::time::now;
-use image_cloud_base::units::format::format_list;
 use image_cloud_client::Cluster;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::kv::KvBatchOperation;
+use image_cloud_protocol::ledger::KvOperationResult;
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::units::format::format_list;
 
 use super::kv_helpers::{get, put, write};
 use super::lesson_cluster::{LessonCluster, all_nodes, nodes_except};

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use futures::future::try_join_all;
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::network_faults::NetworkLinkFault;
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::status::NodeStatus;
-use image_cloud_base::units::format::format_list;
 use image_cloud_client::observe::describe_events::format_nodes;
 use image_cloud_client::observe::{EntryReplicationStatus, RaftLogComparisonRow};
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::network_faults::NetworkLinkFault;
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::status::NodeStatus;
+use image_cloud_protocol::units::format::format_list;
 use tokio::time::timeout;
 
 use super::kv_helpers::{get, list, put, write};

@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::time::now;
 use image_cloud_base::timer::sleep_precisely_until;
+use image_cloud_protocol::time::MonotonicTime;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 

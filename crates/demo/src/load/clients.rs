@@ -18,7 +18,8 @@ use std::time::Duration;
 
 use actix::{Actor, ActorFutureExt, AsyncContext, Context, Handler, Message, ResponseFuture, SpawnHandle, WrapFuture};
 use futures::FutureExt;
-use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::time::now;
+use image_cloud_protocol::time::MonotonicTime;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::client_limits::SharedClientLimits;

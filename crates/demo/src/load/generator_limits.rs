@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use image_cloud_base::platform::process::{OPEN_FILE_LIMIT_SETTING, is_out_of_files, open_file_limit};
 use image_cloud_base::task::spawn;
-use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::time::now;
+use image_cloud_protocol::time::MonotonicTime;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use sysinfo::System;

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use image_cloud_base::platform::process::peak_memory_bytes;
-use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::time::now;
 use image_cloud_node::actor::process_stats;
+use image_cloud_protocol::time::MonotonicTime;
 use sysinfo::System;
 
 use serde::{Deserialize, Serialize};

@@ -5,10 +5,9 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::platform::process::threads;
-use image_cloud_base::platform::process::{cpu_quota, system_idle_time};
+use image_cloud_base::platform::process::{cpu_quota, system_idle_time, threads};
 use image_cloud_node::actor::process_stats;
+use image_cloud_protocol::id::NodeId;
 use serde::{Deserialize, Serialize};
 use sysinfo::System;
 

@@ -1,9 +1,9 @@
 //! The request plan. The seed alone determines the client, operation and image of each request; request IDs also depend
 //! on the run ID.
 
-use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::job::{ImageJobKind, ImageLabel, SealedImageEncoding};
 use image_cloud_client::JobSpec;
+use image_cloud_protocol::id::RequestId;
+use image_cloud_protocol::job::{ImageJobKind, ImageLabel, SealedImageEncoding};
 
 /// The operations that the clients request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Serialize, serde::Deserialize)]

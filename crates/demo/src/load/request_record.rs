@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use image_cloud_base::cli::variants;
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::job::ImageJobKind;
 use image_cloud_client::{JobAttempt, JobError, JobPlacementSource, JobTimes};
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::job::ImageJobKind;
 
 /// The result of one request. Times are relative to the start of the load.
 #[derive(Clone, Debug, PartialEq)]

@@ -9,8 +9,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::FutureExt;
-use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::time::now;
 use image_cloud_client::{Cluster, Job, JobAttempt, JobOutput, JobPlacementSource, JobTimes};
+use image_cloud_protocol::time::MonotonicTime;
 use tokio::sync::{mpsc, watch};
 
 use super::client_limits::SharedClientLimits;

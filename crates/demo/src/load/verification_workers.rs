@@ -14,10 +14,10 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
-use image_cloud_base::buffers::max_capacity;
 use image_cloud_base::platform::process::threads;
 use image_cloud_base::time::now;
 use image_cloud_client::JobSpec;
+use image_cloud_image::buffers::max_capacity;
 use image_cloud_image::{DataKey, ImageSizeLimits, unseal_with_data_key};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -354,7 +354,7 @@ pub struct VerificationStats {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::protocol::job::SealedImageEncoding;
+    use image_cloud_protocol::job::SealedImageEncoding;
 
     use super::*;
 

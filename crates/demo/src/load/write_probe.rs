@@ -6,10 +6,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use image_cloud_base::protocol::kv::{KvAtomicBatch, KvBatchOperation};
-use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::time::now;
 use image_cloud_client::Cluster;
 use image_cloud_client::api::new_request_id;
+use image_cloud_protocol::kv::{KvAtomicBatch, KvBatchOperation};
+use image_cloud_protocol::time::MonotonicTime;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;

@@ -10,8 +10,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use image_cloud_base::cli::variants;
-use image_cloud_base::protocol::event::NodeEvent;
-use image_cloud_base::time::format_utc;
+use image_cloud_protocol::event::NodeEvent;
+use image_cloud_protocol::time::format_utc;
 use thiserror::Error;
 
 use super::images::merge_images;

@@ -13,7 +13,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use hdrhistogram::Histogram;
 use hdrhistogram::serialization::Deserializer;
 use hdrhistogram::serialization::interval_log::{IntervalLogHistogram, IntervalLogIterator, LogEntry};
-use image_cloud_base::id::NodeId;
+use image_cloud_protocol::id::NodeId;
 
 use crate::analyze::report::LoadTestReport;
 use crate::load::request_record::{LoadRequestKind, LoadRequestOutcome, LoadRequestRecord};

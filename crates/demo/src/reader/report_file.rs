@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
+use image_cloud_protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::status::{ElectedCoordinator, NodeState};
 use serde::Deserialize;
 use serde::de::Error;
 use serde_json::Value;

@@ -1,6 +1,6 @@
 use std::fs;
 
-use image_cloud_base::id::NodeId;
+use image_cloud_protocol::id::NodeId;
 use serde_json::json;
 
 use super::*;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::id::{NodeId, NodeLoad};
+use image_cloud_protocol::id::{NodeId, NodeLoad};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

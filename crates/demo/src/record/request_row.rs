@@ -7,8 +7,8 @@ use std::collections::HashMap;
 use std::fmt::{self, Display, Write};
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
 use image_cloud_client::{JobPlacementSource, JobTimes};
+use image_cloud_protocol::id::NodeId;
 
 use crate::load::request_record::{LoadRequestKind, LoadRequestOutcome, LoadRequestRecord, RequestAttemptRecord};
 

@@ -11,8 +11,8 @@ use std::time::Duration;
 use anyhow::anyhow;
 use image_cloud_base::exit_code;
 use image_cloud_base::fs::{Staging, replace_file_with};
-use image_cloud_base::protocol::event::NodeEvent;
-use image_cloud_base::units::format::pluralize;
+use image_cloud_protocol::event::NodeEvent;
+use image_cloud_protocol::units::format::pluralize;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

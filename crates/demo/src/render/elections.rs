@@ -2,9 +2,9 @@
 //!
 //! Cells use no-break spaces (U+00A0) to keep phrases such as "node 1" on one line.
 
-use image_cloud_base::protocol::election::{CandidateStatus, ElectionResult};
-use image_cloud_base::protocol::election_reasons::{explain_rank, explain_win};
-use image_cloud_base::protocol::node_counters::{ELECTION_STEPS, MessageCounts};
+use image_cloud_protocol::election::{CandidateStatus, ElectionResult};
+use image_cloud_protocol::election_reasons::{explain_rank, explain_win};
+use image_cloud_protocol::node_counters::{ELECTION_STEPS, MessageCounts};
 
 use super::sections::{format_time, or_dash};
 use super::table::{Block, Section, Table};
@@ -102,7 +102,7 @@ fn count_messages(messages: Option<&MessageCounts>, message_types: &[&str]) -> O
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::NodeId;
+    use image_cloud_protocol::id::NodeId;
 
     use super::*;
     use crate::test_fixtures::{assert_phrases, sample_report};

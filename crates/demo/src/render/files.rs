@@ -61,7 +61,7 @@ mod tests {
     use std::collections::BTreeSet;
     use std::fs;
 
-    use image_cloud_base::id::NodeId;
+    use image_cloud_protocol::id::NodeId;
 
     use crate::render::chart::assert_readable;
     use crate::test_fixtures::{events, manifest, sample_records, write_run};

@@ -10,12 +10,11 @@ pub(crate) use crate::render::chart::escape;
 use crate::render::distribution::distribution_section;
 use crate::render::elections::elections;
 use crate::render::headline::headline_tiles;
-use crate::render::page;
 use crate::render::run_conditions::{describe_not_reproduced, describe_topic};
-use crate::render::sections;
 use crate::render::summary::describe_replicas;
 use crate::render::svg::RunTimeline;
 use crate::render::utilization::utilization;
+use crate::render::{page, sections};
 
 /// The page embeds a copy of `report.json` unless the copy would be larger than this.
 const MAX_EMBEDDED_BYTES: usize = 700_000;
@@ -157,7 +156,7 @@ fn embedded_json(report: &RunReport) -> String {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::NodeId;
+    use image_cloud_protocol::id::NodeId;
 
     use super::*;
     use crate::analyze::failure::NodeFailureReport;

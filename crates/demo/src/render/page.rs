@@ -2,7 +2,7 @@
 //!
 //! Every argument is escaped, except those named `html`.
 
-use image_cloud_base::time::format_utc;
+use image_cloud_protocol::time::format_utc;
 
 use crate::render::chart::{self, escape};
 use crate::render::headline::Tile;

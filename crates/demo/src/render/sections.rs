@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use image_cloud_base::units::format::{format_size, pluralize};
+use image_cloud_protocol::units::format::{format_size, pluralize};
 
 use super::headline::headline_tiles;
 use super::table::{Block, Cell, Section, Table};

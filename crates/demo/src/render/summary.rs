@@ -155,7 +155,7 @@ fn limit_paragraphs(report: &LoadTestReport) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::NodeId;
+    use image_cloud_protocol::id::NodeId;
     use rand::rngs::SmallRng;
     use rand::{RngExt, SeedableRng};
 

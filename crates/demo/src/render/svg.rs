@@ -7,7 +7,7 @@
 //! An x coordinate or a width is a fraction of the plot's width, and a y coordinate or a height is in pixels. Text with
 //! the CSS class `wide` is hidden on narrow screens. Each `LABEL_WIDTH` is what that label needs in a file.
 
-use image_cloud_base::id::NodeId;
+use image_cloud_protocol::id::NodeId;
 
 use crate::analyze::chart_column::Column;
 use crate::analyze::columns::chart_columns;

@@ -1,6 +1,6 @@
 //! Each figure appears under its own label, including those that an ordinary run leaves at zero.
 
-use image_cloud_base::id::NodeId;
+use image_cloud_protocol::id::NodeId;
 use serde_json::{from_value, json};
 
 use super::sections;

@@ -1,6 +1,6 @@
 //! The report's section on utilization, with a bar that shows how busy each resource was: workers, links and processors.
 
-use image_cloud_base::units::format::format_rate;
+use image_cloud_protocol::units::format::format_rate;
 
 use super::table::{Block, Cell, Section, Table};
 use crate::analyze::balance::format_share;

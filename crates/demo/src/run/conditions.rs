@@ -6,11 +6,11 @@
 use std::time::Duration;
 
 use image_cloud_base::config::JobsConfig;
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::membership::MAX_MEMBERS;
-use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
-use image_cloud_base::units::parse::{integer_parser, parse_duration, parse_millis};
 use image_cloud_client::jobs::PlacementPolicy;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::membership::MAX_MEMBERS;
+use image_cloud_protocol::state_sync::SimulateFailureRequest;
+use image_cloud_protocol::units::parse::{integer_parser, parse_duration, parse_millis};
 
 use crate::cluster::link_emulator::LinkShape;
 use crate::cluster::node_stats::NodeConditions;

@@ -2,7 +2,7 @@
 //! measurements are added to it after the load.
 
 use image_cloud_base::cli::variants;
-use image_cloud_base::protocol::reported_settings::CURRENT_BUILD;
+use image_cloud_protocol::reported_settings::CURRENT_BUILD;
 
 use super::node_conditions::record_attached_failures;
 use super::options::{DemoRunOptions, FailureInjectionMode};

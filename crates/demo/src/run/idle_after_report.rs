@@ -212,7 +212,8 @@ mod tests {
         let prepared = crate::run::test_fixtures::prepared_run(&[]);
         let observer = &prepared.observer;
         let start_ms = observer.now_ms() - 9000;
-        execute_and_record(&prepared, None, FailureCommand::Recover { node: image_cloud_base::id::NodeId(2) }).await;
+        execute_and_record(&prepared, None, FailureCommand::Recover { node: image_cloud_protocol::id::NodeId(2) })
+            .await;
         observer.record_action(start_ms + 1500, "earlier".to_owned());
         let lines = observer.flush_lines(start_ms);
         assert_eq!(lines[0], "   1.5 s  earlier");

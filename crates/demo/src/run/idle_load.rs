@@ -7,12 +7,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use image_cloud_base::id::{NodeId, NodeLoad, RequestId};
-use image_cloud_base::protocol::job::SealedImageEncoding;
-use image_cloud_base::protocol::load::AddLoadRequest;
 use image_cloud_base::time::now;
 use image_cloud_client::web::dashboard::request_stats::record_warm_up;
 use image_cloud_client::{Job, JobSpec, SimulatedFailureTarget};
+use image_cloud_protocol::id::{NodeId, NodeLoad, RequestId};
+use image_cloud_protocol::job::SealedImageEncoding;
+use image_cloud_protocol::load::AddLoadRequest;
 use tokio::time::sleep;
 
 use super::scenario_driver::POLL_INTERVAL;
@@ -106,7 +106,7 @@ pub(super) async fn send_light_traffic(prepared: &PreparedLoadTest) {
 mod tests {
     use std::collections::BTreeSet;
 
-    use image_cloud_base::protocol::membership::MAX_MEMBERS;
+    use image_cloud_protocol::membership::MAX_MEMBERS;
 
     use super::*;
 

@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::net;
-use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::time::now;
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::setup::PreparedLoadTest;
 use crate::cluster::node_stats::{NodeReportRow, ResourceUsage};

@@ -16,10 +16,11 @@ use anyhow::{Context, Result};
 use futures::future::maybe_done;
 use image_cloud_base::output::NonBlockingOutput;
 use image_cloud_base::task::{spawn, spawn_blocking};
-use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::time::now;
 use image_cloud_client::Cluster;
 use image_cloud_client::api::follow_members;
 use image_cloud_image::{ClusterKey, ImageSizeLimits};
+use image_cloud_protocol::time::MonotonicTime;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 

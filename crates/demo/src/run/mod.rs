@@ -28,9 +28,9 @@ use std::path::Path;
 use anyhow::Result;
 use image_cloud_base::exit_code;
 use image_cloud_base::output::print_result;
-use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_base::terminal::{StandardStream, accepts_escape_codes};
 use image_cloud_client::web::dashboard::with_report_path;
+use image_cloud_protocol::event::{NodeEvent, NodeEventKind};
 
 use self::instruments::Measurements;
 use self::load_phase::{RecordedLoad, run_load_into};
@@ -243,8 +243,8 @@ pub(crate) mod test_fixtures;
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::NodeId;
-    use image_cloud_base::protocol::kv::StateHashResponse;
+    use image_cloud_protocol::id::NodeId;
+    use image_cloud_protocol::kv::StateHashResponse;
 
     use super::*;
     use crate::cluster::replica_comparison::ReplicaComparison;

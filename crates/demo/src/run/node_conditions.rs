@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 
 use image_cloud_base::cli::variants;
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::reported_settings::{CURRENT_BUILD, DEBUG_BUILD, RELEASE_BUILD, ReportedSettings};
 use image_cloud_client::observe::describe_events::format_nodes;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::reported_settings::{CURRENT_BUILD, DEBUG_BUILD, RELEASE_BUILD, ReportedSettings};
 
 use super::options::{ClusterTarget, DemoRunOptions, FailureInjectionMode};
 use crate::cluster::observer::DemoClusterObserver;

@@ -8,10 +8,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::Result;
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
-use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::time::now;
 use image_cloud_client::node_runner::StdinHandles;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::state_sync::SimulateFailureRequest;
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::conditions::ConditionArguments;
 use super::scenario_driver::{FailureScenarioDriver, POLL_INTERVAL, execute_command};
@@ -158,8 +159,8 @@ fn failure_duration(recover_at: Option<MonotonicTime>) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::Term;
-    use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
+    use image_cloud_protocol::id::Term;
+    use image_cloud_protocol::status::{ElectedCoordinator, NodeState};
 
     use super::*;
     use crate::run::spec::RunSpec;

@@ -7,9 +7,9 @@ use clap::{Parser, ValueEnum};
 use image_cloud_base::cli::split_hints;
 use image_cloud_base::config::secrets;
 use image_cloud_base::platform::process::OPEN_FILE_LIMIT_SETTING;
-use image_cloud_base::protocol::membership::MAX_MEMBERS;
-use image_cloud_base::units::parse::integer_parser;
 use image_cloud_client::ClientCredentials;
+use image_cloud_protocol::membership::MAX_MEMBERS;
+use image_cloud_protocol::units::parse::integer_parser;
 use thiserror::Error;
 
 use crate::analyze::threshold::MetricThreshold;

@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::time::now;
 use image_cloud_base::timer::Ticker;
-use image_cloud_base::units::format::format_list;
 use image_cloud_client::node_runner::StdinHandles;
 use image_cloud_client::web::dashboard::request_stats::SharedRequestStats;
 use image_cloud_client::{Cluster, SimulatedFailureTarget};
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::time::MonotonicTime;
+use image_cloud_protocol::units::format::format_list;
 
 use crate::cluster::failure_scenario::{FailureCommand, FailureScenario, ScenarioObservation};
 use crate::cluster::observer::{DemoClusterObserver, PolledClusterState};

@@ -11,15 +11,16 @@ use anyhow::{Context, Result};
 use image_cloud_base::cli::print_warning;
 use image_cloud_base::output::print_result;
 use image_cloud_base::platform::process::{cpu_quota, raise_open_file_limit};
-use image_cloud_base::protocol::event::NodeEvent;
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
-use image_cloud_base::protocol::status::NodeState;
-use image_cloud_base::time::{MonotonicTime, now, unix_millis};
+use image_cloud_base::time::{now, unix_millis};
 use image_cloud_client::api::NodeAddress;
 use image_cloud_client::web::dashboard::DashboardServer;
 use image_cloud_client::web::dashboard::request_stats::SharedRequestStats;
 use image_cloud_client::{ClientSettings, Cluster};
+use image_cloud_protocol::event::NodeEvent;
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::state_sync::SimulateFailureRequest;
+use image_cloud_protocol::status::NodeState;
+use image_cloud_protocol::time::MonotonicTime;
 
 pub(crate) use super::setup_error::SetupError;
 use crate::cluster::event_log::EventLog;
@@ -40,14 +41,13 @@ use crate::record::settings::{LoadTestSettings, RunConditions};
 use crate::record::{earlier_run, run_directory};
 use crate::render::text;
 use crate::run::conditions::ConditionArguments;
-use crate::run::dashboard;
 use crate::run::describe::describe_run;
-use crate::run::node_conditions;
 use crate::run::options::{ClusterTarget, DemoArguments, DemoRunOptions};
 use crate::run::resolve::ResolvedRun;
 use crate::run::resolve::own_nodes::OwnNodes;
 use crate::run::scenario_driver::POLL_INTERVAL;
 use crate::run::setup_images::load_or_generate_images;
+use crate::run::{dashboard, node_conditions};
 
 /// Leaves time for a TLS handshake on a slow link.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);

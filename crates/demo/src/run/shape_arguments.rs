@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::ValueEnum;
-use image_cloud_base::units::parse::parse_duration;
+use image_cloud_protocol::units::parse::parse_duration;
 
 use crate::load::load_shape::{LoadShape, MachineShare};
 

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use image_cloud_base::units::parse::integer_parser;
+use image_cloud_protocol::units::parse::integer_parser;
 
 use super::shape_arguments::parse_time;
 use crate::load::load_shape::MachineShare;

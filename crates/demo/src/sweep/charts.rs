@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::units::format::format_list;
+use image_cloud_protocol::units::format::format_list;
 
 use super::axis::Axis;
 use super::figures::FigureGroup;
@@ -382,7 +382,7 @@ fn min_gap(ticks: &[Tick]) -> f64 {
 mod tests {
     use std::collections::BTreeSet;
 
-    use image_cloud_base::id::NodeId;
+    use image_cloud_protocol::id::NodeId;
 
     use super::*;
     use crate::sweep::figures::choose_groups;

@@ -3,7 +3,7 @@
 //! Every pair is judged. One value *beats* another if its lead exceeds the noise. The noise is corrected for all pairs
 //! of the sweep, so the results hold together, and each can be stated even if the best value remains unknown.
 
-use image_cloud_base::units::format::format_list;
+use image_cloud_protocol::units::format::format_list;
 
 use super::axis::Axis;
 use super::measurements::{FAILOVER, P95, THROUGHPUT};

@@ -1,6 +1,6 @@
 //! Each figure of a sweep has the value that follows from the reports of its runs.
 
-use image_cloud_base::id::NodeId;
+use image_cloud_protocol::id::NodeId;
 use serde_json::{Value, json};
 
 use super::axis::Axis;

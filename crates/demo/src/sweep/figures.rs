@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use image_cloud_base::id::NodeId;
+use image_cloud_protocol::id::NodeId;
 
 use super::axis::Axis;
 use super::measurements::{

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::units::format::format_list;
+use image_cloud_protocol::units::format::format_list;
 
 use super::axis::Axis;
 use super::conditions;

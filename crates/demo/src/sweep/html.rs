@@ -3,7 +3,7 @@
 //! A sweep runs the load test for every *combination* of the values of some options, which are its *axes*. A *figure*
 //! is one number per run, such as the throughput. Related figures form a group, which is charted together.
 
-use image_cloud_base::units::format::format_list;
+use image_cloud_protocol::units::format::format_list;
 
 use super::findings::findings;
 use super::measurements::{P95, RunMeasurements, THROUGHPUT};

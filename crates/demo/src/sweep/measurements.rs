@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::election::ElectionResult;
+use image_cloud_protocol::election::ElectionResult;
+use image_cloud_protocol::id::NodeId;
 
 use crate::analyze::bottleneck::is_limited_by_processors;
 use crate::analyze::comparison::response_percent;

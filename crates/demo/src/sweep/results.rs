@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use image_cloud_base::exit_code;
-use image_cloud_base::id::NodeId;
+use image_cloud_protocol::id::NodeId;
 use serde::Serialize;
 
 use super::axis::Axis;

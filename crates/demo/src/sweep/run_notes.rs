@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use image_cloud_base::units::format::format_list;
+use image_cloud_protocol::units::format::format_list;
 
 use super::results::SweepResults;
 use crate::format::printable;
@@ -70,7 +70,7 @@ fn describe(notes: &SimilarNotes<'_>, total_runs: usize) -> String {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::NodeId;
+    use image_cloud_protocol::id::NodeId;
 
     use crate::sweep::results::tests::sample_results;
     use crate::sweep::{data, html, text};

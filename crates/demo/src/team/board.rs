@@ -10,13 +10,14 @@ use std::time::Duration;
 
 use anyhow::Result;
 use futures::FutureExt;
-use image_cloud_base::protocol::join::RELEASE;
-use image_cloud_base::protocol::mailbox::{MailboxMessage, MailboxRequest};
-use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_base::task::spawn;
-use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::time::now;
 use image_cloud_client::Cluster;
 use image_cloud_client::api::{NodeRequestError, mailbox};
+use image_cloud_protocol::join::RELEASE;
+use image_cloud_protocol::mailbox::{MailboxMessage, MailboxRequest};
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::time::MonotonicTime;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
@@ -332,7 +333,7 @@ mod tests {
 
     #[tokio::test]
     async fn each_rejection_gets_its_own_hint() {
-        use image_cloud_base::protocol::problem_details::ProblemDetails;
+        use image_cloud_protocol::problem_details::ProblemDetails;
         let url = crate::run::test_fixtures::silent_url();
         let board = Board::unconnected(&url);
         let refused = |code| NodeRequestError::Refused(Box::new(ProblemDetails::new(code, "no")));

@@ -12,7 +12,8 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::time::now;
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::board::{Board, tick};
 use super::post::{Chunk, MachineId, RecordPosition, Role};

@@ -8,17 +8,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use image_cloud_base::id::{NodeId, UserId};
 use image_cloud_base::identity::ViewKey;
 use image_cloud_base::output::print_result;
-use image_cloud_base::protocol::kv::StateHashResponse;
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::rights::{ImageRightsAction, ViewBalance};
-use image_cloud_base::protocol::sharing_api::ClusterIdentityResponse;
-use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::task::spawn_blocking;
 use image_cloud_base::time::{format_local, now, unix_millis};
-use image_cloud_base::units::format::{format_size, pluralize};
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::keystore::{KeyStore, ViewLeaseError, ViewLeaseStore};
 use image_cloud_client::sharing::audit::{self, ImageAuditReport};
@@ -28,6 +21,13 @@ use image_cloud_client::sharing::{
 use image_cloud_client::web::gallery::GalleryAppState;
 use image_cloud_client::{SealedImageFile, UserRequestSigner};
 use image_cloud_image::{ImageError, ImageSizeLimits};
+use image_cloud_protocol::id::{NodeId, UserId};
+use image_cloud_protocol::kv::StateHashResponse;
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::rights::{ImageRightsAction, ViewBalance};
+use image_cloud_protocol::sharing_api::ClusterIdentityResponse;
+use image_cloud_protocol::units::format::{format_size, pluralize};
+use image_cloud_protocol::user::UnixMillis;
 
 use super::NODES;
 use super::transcript::TourNarrator;

@@ -10,7 +10,7 @@
 use std::ops::Range;
 use std::slice::ChunksExactMut;
 
-use image_cloud_base::protocol::job::SealedImageEncoding;
+use image_cloud_protocol::job::SealedImageEncoding;
 
 use crate::buffer_pool::BufferPool;
 use crate::carrier::huffman::{

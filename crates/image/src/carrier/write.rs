@@ -4,7 +4,7 @@
 //! Each nibble of data becomes one sample (color value). A segment is either *stored* (uncompressed) or *compact*
 //! (Huffman-coded). See [`crate::carrier`] for the file layout.
 
-use image_cloud_base::protocol::job::SealedImageEncoding;
+use image_cloud_protocol::job::SealedImageEncoding;
 use simd_adler32::Adler32;
 
 use crate::buffer_pool::BufferPool;

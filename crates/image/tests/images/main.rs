@@ -5,9 +5,9 @@
 use std::io::{Cursor, Write};
 
 use image::{DynamicImage, ExtendedColorType, ImageEncoder, ImageFormat};
-use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
-use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_image::*;
+use image_cloud_protocol::job::{ImageLabel, SealedImageEncoding};
+use image_cloud_protocol::problem_details::ProblemCode;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};

@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use image_cloud_base::id::{MemberId, NodeId, Term};
-use image_cloud_base::protocol::election::{CampaignKind, ElectionMessage};
-use image_cloud_base::protocol::membership::MemberAddresses;
-use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_core::election::{ElectionEffect, ElectionInput, RaftElectionToggle};
 use image_cloud_core::failure_detector::{FailureDetectorEffect, FailureDetectorInput, PortProbeOutcome};
 use image_cloud_core::failure_injection::FailureInjectorEffect;
 use image_cloud_core::node_lifecycle::{NodeRecoveryEffect, NodeRecoveryInput};
+use image_cloud_protocol::election::{CampaignKind, ElectionMessage};
+use image_cloud_protocol::id::{MemberId, NodeId, Term};
+use image_cloud_protocol::membership::MemberAddresses;
+use image_cloud_protocol::state_sync::{StateSync, StateSyncResponse};
+use image_cloud_protocol::status::{ElectedCoordinator, NodeState};
 
 use super::node_core::{NodeCore, NodeCoreEffect, NodeCoreEvent, RaftTimings};
 use crate::raft::RaftCommand;

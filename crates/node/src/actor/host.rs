@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use actix::{AsyncContext, Context};
 use futures::future::BoxFuture;
-use image_cloud_base::id::{MemberId, NodeId};
-use image_cloud_base::protocol::election::ElectionMessage;
-use image_cloud_base::protocol::membership::MemberAddresses;
-use image_cloud_base::protocol::message_summary::Endpoint::Node;
-use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
 use image_cloud_base::task::spawn;
 use image_cloud_core::failure_detector::PortProbeOutcome;
+use image_cloud_protocol::election::ElectionMessage;
+use image_cloud_protocol::id::{MemberId, NodeId};
+use image_cloud_protocol::membership::MemberAddresses;
+use image_cloud_protocol::message_summary::Endpoint::Node;
+use image_cloud_protocol::state_sync::{StateSync, StateSyncResponse};
 
 use super::NodeActor;
 use super::executor::NodeHost;

@@ -1,11 +1,11 @@
 //! Logs the election messages that a node sends and receives: one short line each under `RUST_LOG=debug`, and also the
 //! whole structure under `RUST_LOG=trace`.
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::election::ElectionMessage;
-use image_cloud_base::protocol::message_summary::Endpoint::Node;
-use image_cloud_base::protocol::message_summary::MessageSummary;
 use image_cloud_base::time::now;
+use image_cloud_protocol::election::ElectionMessage;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::message_summary::Endpoint::Node;
+use image_cloud_protocol::message_summary::MessageSummary;
 
 use super::NodeActor;
 use super::narrator::describe_wait;

@@ -7,16 +7,16 @@ mod tests;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use image_cloud_base::id::{NodeId, Term};
-use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::protocol::election::{ElectionCause, ElectionResult};
-use image_cloud_base::protocol::membership::majority;
-use image_cloud_base::protocol::narration;
-use image_cloud_base::protocol::status::{NodeState, PeerStatus};
-use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::election::ElectionEffect;
 use image_cloud_core::failure_detector::FailureDetectorEffect;
 use image_cloud_core::node_lifecycle::NodeRecoveryEffect;
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::election::{ElectionCause, ElectionResult};
+use image_cloud_protocol::id::{NodeId, Term};
+use image_cloud_protocol::membership::majority;
+use image_cloud_protocol::narration;
+use image_cloud_protocol::status::{NodeState, PeerStatus};
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::node_core::{NodeCore, NodeCoreEffect};
 

@@ -29,18 +29,18 @@ mod tick_schedule;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use image_cloud_base::id::{MemberId, NodeId, NodeLoad, Term};
-use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::protocol::election::{CandidateStatus, ElectionResult};
-use image_cloud_base::protocol::load::{CandidateLoadParts, LoadParts};
-use image_cloud_base::protocol::state_sync::StateSyncResponse;
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
-use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::election::{self, Election, RaftView};
 use image_cloud_core::failure_detector::{self, FailureDetector, FailureDetectorInput};
 use image_cloud_core::failure_injection::{self, FailureInjector};
 use image_cloud_core::job_placement::{self, NodeLoadTable};
 use image_cloud_core::node_lifecycle::{self, NodeRecovery};
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::election::{CandidateStatus, ElectionResult};
+use image_cloud_protocol::id::{MemberId, NodeId, NodeLoad, Term};
+use image_cloud_protocol::load::{CandidateLoadParts, LoadParts};
+use image_cloud_protocol::state_sync::StateSyncResponse;
+use image_cloud_protocol::status::{ElectedCoordinator, NodeState};
+use image_cloud_protocol::time::MonotonicTime;
 
 use election_history::UnrecordedElections;
 pub use events::{NodeCoreEvent, RaftTimings, TickSample};

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use image_cloud_base::id::{LogPosition, MemberId, NodeId};
-use image_cloud_base::protocol::election::Heartbeat;
-use image_cloud_base::protocol::heartbeat_acks::HeartbeatAcks;
-use image_cloud_base::protocol::load::LoadReport;
 use image_cloud_core::heartbeat_filter::{HeartbeatFilter, HeartbeatPlan};
+use image_cloud_protocol::election::Heartbeat;
+use image_cloud_protocol::heartbeat_acks::HeartbeatAcks;
+use image_cloud_protocol::id::{LogPosition, MemberId, NodeId};
+use image_cloud_protocol::load::LoadReport;
 
 use crate::jobs::LoadSample;
 use crate::state::NodeLeadershipView;

@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use actix::{Handler, Message, MessageResult};
-use image_cloud_base::completion_time::ExplainedChoice;
 use image_cloud_base::config::max_supported_version;
-use image_cloud_base::id::{MemberId, NodeId};
-use image_cloud_base::protocol::job::{EncryptionRequest, EncryptionResponse, JobAnnouncementBatch};
-use image_cloud_base::protocol::placement::PlacementHints;
-use image_cloud_base::protocol::state_sync::StateSyncResponse;
-use image_cloud_base::protocol::status::NodeStatus;
 use image_cloud_base::time;
-use image_cloud_base::units::format::format_size;
+use image_cloud_load::completion_time::ExplainedChoice;
+use image_cloud_protocol::id::{MemberId, NodeId};
+use image_cloud_protocol::job::{EncryptionRequest, EncryptionResponse, JobAnnouncementBatch};
+use image_cloud_protocol::placement::PlacementHints;
+use image_cloud_protocol::state_sync::StateSyncResponse;
+use image_cloud_protocol::status::NodeStatus;
+use image_cloud_protocol::units::format::format_size;
 
 use super::NodeActor;
 use crate::actor::process_stats;

@@ -2,16 +2,16 @@
 //!
 //! In a terminal, the output is *concise*: `detail!` lines are omitted, and `narrator.rs` shows a summary instead.
 
-use image_cloud_base::id::NodeId;
 use image_cloud_base::output::log_to_stdout;
-use image_cloud_base::protocol::election::{CampaignKind, ElectionResult};
-use image_cloud_base::protocol::event::NodeEventKind;
-use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_base::terminal::StandardStream;
 use image_cloud_base::time::now;
 use image_cloud_core::election::{ElectionEffect, RaftElectionToggle};
 use image_cloud_core::failure_detector::FailureDetectorEffect;
 use image_cloud_core::node_lifecycle::NodeRecoveryEffect;
+use image_cloud_protocol::election::{CampaignKind, ElectionResult};
+use image_cloud_protocol::event::NodeEventKind;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::status::ElectedCoordinator;
 use log::Level;
 
 use super::NodeActor;

@@ -2,7 +2,7 @@
 //!
 //! Most of their values only tune a timeout or an estimate, so `tests/cluster/core_inputs/` reads them from this log.
 
-use image_cloud_base::id::NodeId;
+use image_cloud_protocol::id::NodeId;
 
 use crate::actor::node_core::{NodeCoreEvent, TickSample};
 

@@ -10,9 +10,10 @@ use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::path::{Path, PathBuf};
 
-use image_cloud_base::protocol::backup::{self, BackupError, BackupMetadata, MAX_BACKUP_BYTES};
-use image_cloud_base::protocol::backup_archive::{ArchiveRecord, MAGIC};
-use image_cloud_base::protocol::blobs::BlobRef;
+use image_cloud_protocol::backup;
+use image_cloud_protocol::backup::{BackupError, BackupMetadata, MAX_BACKUP_BYTES};
+use image_cloud_protocol::backup_archive::{ArchiveRecord, MAGIC};
+use image_cloud_protocol::blobs::BlobRef;
 
 use super::restore_error::DisasterRecoveryError;
 use crate::raft::ExportedState;

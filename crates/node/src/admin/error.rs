@@ -7,10 +7,10 @@ use std::path::PathBuf;
 use image_cloud_base::config::ConfigError;
 use image_cloud_base::config::data_lock::DataInUseError;
 use image_cloud_base::config::secrets::SecretsError;
-use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::net::FORBIDDEN_PORT_HINT;
-use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::units::format::{format_size, pluralize};
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::units::format::{format_size, pluralize};
 use thiserror::Error;
 
 use crate::data_dir::{DataDirError, UNKNOWN_PID};

@@ -10,7 +10,7 @@ use image_cloud_base::config::secrets::NODE_VALIDITY_YEARS;
 use image_cloud_base::config::secrets::bundles::{self, BundleAction, GeneratedSecretBundles};
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode};
 use image_cloud_base::terminal::one_line;
-use image_cloud_base::units::format::{format_list, pluralize};
+use image_cloud_protocol::units::format::{format_list, pluralize};
 
 use super::error::NodeError;
 
@@ -131,8 +131,11 @@ mod tests {
         let text = init(&ClusterConfig::default(), &out, BundleAction::Renew).unwrap();
         assert!(text.contains("new certificates"), "{text}");
 
-        let new_node =
-            ConfiguredNode { id: image_cloud_base::id::NodeId(4), http: "10.0.0.4:8001".parse().unwrap(), peer: None };
+        let new_node = ConfiguredNode {
+            id: image_cloud_protocol::id::NodeId(4),
+            http: "10.0.0.4:8001".parse().unwrap(),
+            peer: None,
+        };
         let original_cert = std::fs::read(out.join("node-1/node-1.pem")).unwrap();
         let text = add(&new_node, &out).unwrap().replace(std::path::MAIN_SEPARATOR, "/");
         for expected in

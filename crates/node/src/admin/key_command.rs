@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use image_cloud_base::config::secrets::key_ring::{self, ClusterKeyState, RetireKeyOutcome};
 use image_cloud_base::config::secrets::{AdminToken, SecretsError, bundles};
 use image_cloud_base::config::{ClusterConfig, JoinedNode};
-use image_cloud_base::id::KeyId;
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::terminal::one_line;
 use image_cloud_base::time::format_local;
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::id::KeyId;
 
 use super::error::NodeError;
 use crate::state::KEY_CACHE_TTL;
@@ -240,7 +240,7 @@ mod tests {
         let out = root.path().join("secrets");
         let nodes = ClusterConfig::default().nodes;
         bundles::generate(&out, &nodes, BundleAction::Create).unwrap();
-        let original_key = load_bundle(&out.join("node-2"), image_cloud_base::id::NodeId(2)).unwrap().cluster_key;
+        let original_key = load_bundle(&out.join("node-2"), image_cloud_protocol::id::NodeId(2)).unwrap().cluster_key;
         let location = ClusterKeyLocation::Bundles(out.clone());
         let text = rotate(&location).unwrap().replace(std::path::MAIN_SEPARATOR, "/");
         assert!(text.contains("Existing images can still be opened") && text.contains("secrets/node-3\n"), "{text}");

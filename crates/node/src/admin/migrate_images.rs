@@ -7,8 +7,8 @@ use std::{fmt, io};
 
 use futures::{StreamExt, TryFutureExt, stream};
 use image_cloud_base::config::BucketUrl;
-use image_cloud_base::protocol::blobs::BlobRef;
-use image_cloud_base::units::format::pluralize;
+use image_cloud_protocol::blobs::BlobRef;
+use image_cloud_protocol::units::format::pluralize;
 
 use super::NodeError;
 use crate::services::{BlobDirectoryContents, Bucket};

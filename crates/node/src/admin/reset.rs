@@ -9,9 +9,10 @@ use std::path::{Path, PathBuf};
 
 use image_cloud_base::config::data_lock::DataLock;
 use image_cloud_base::config::{ClusterConfig, JoinedNode};
-use image_cloud_base::id::NodeId;
 use image_cloud_base::terminal::one_line;
-use image_cloud_base::units::format::{self, format_size};
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::units::format;
+use image_cloud_protocol::units::format::format_size;
 
 use super::error::NodeError;
 use super::start_over::{StoppedCluster, find_links, measure_blobs};

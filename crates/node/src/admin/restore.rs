@@ -14,12 +14,12 @@ use std::path::{Path, PathBuf};
 
 use image_cloud_base::config::secrets::{self, CLUSTER_KEY_FILE, ClusterKeyBytes, read_cluster_keys};
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode};
-use image_cloud_base::id::{ClusterId, KeyId, MemberId, NodeId};
-use image_cloud_base::protocol::backup::BackupMetadata;
-use image_cloud_base::protocol::membership::{MemberAddresses, majority};
 use image_cloud_base::terminal::one_line;
 use image_cloud_base::time::{format_local, unix_millis};
-use image_cloud_base::units::format;
+use image_cloud_protocol::backup::BackupMetadata;
+use image_cloud_protocol::id::{ClusterId, KeyId, MemberId, NodeId};
+use image_cloud_protocol::membership::{MemberAddresses, majority};
+use image_cloud_protocol::units::format;
 
 use super::backup_file::BackupFile;
 use super::error::NodeError;

@@ -3,8 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
-use image_cloud_base::id::{KeyId, LogPosition, NodeId};
-use image_cloud_base::protocol::backup::BackupError;
+use image_cloud_protocol::backup::BackupError;
+use image_cloud_protocol::id::{KeyId, LogPosition, NodeId};
 use thiserror::Error;
 
 /// A restore or rescue that was rejected without changing any node's data.

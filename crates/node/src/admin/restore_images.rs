@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 
 use image_cloud_base::config::BucketUrl;
 use image_cloud_base::fs::{Staging, replace_file_with};
-use image_cloud_base::id::ClusterId;
 use image_cloud_base::platform::fs::sync_directory;
-use image_cloud_base::protocol::blobs::BlobRef;
-use image_cloud_base::units::format::pluralize;
+use image_cloud_protocol::blobs::BlobRef;
+use image_cloud_protocol::id::ClusterId;
+use image_cloud_protocol::units::format::pluralize;
 
 use super::NodeError;
 use super::backup_file::{BackupBlobReader, BlobCopyError, is_damage};

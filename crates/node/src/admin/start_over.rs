@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use image_cloud_base::config::data_lock::DataLock;
 use image_cloud_base::config::{ClusterConfig, JoinedNode};
 use image_cloud_base::fs::create_directory;
-use image_cloud_base::id::MemberId;
 use image_cloud_base::platform::fs::{rename, sync_directory};
-use image_cloud_base::protocol::blobs::FileHash;
+use image_cloud_protocol::blobs::FileHash;
+use image_cloud_protocol::id::MemberId;
 
 use super::NodeError;
 use crate::data_dir::DataDir;
@@ -189,7 +189,7 @@ pub(super) fn measure_blobs(directory: &Path) -> BlobUsage {
 mod tests {
     use std::fs;
 
-    use image_cloud_base::id::NodeId;
+    use image_cloud_protocol::id::NodeId;
 
     use super::*;
     use crate::admin::reset::{reset, reset_all};

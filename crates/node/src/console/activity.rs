@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use image_cloud_base::id::{NodeId, NodeLoad};
-use image_cloud_base::time::MonotonicTime;
-use image_cloud_base::units::format::pluralize;
+use image_cloud_protocol::id::{NodeId, NodeLoad};
+use image_cloud_protocol::time::MonotonicTime;
+use image_cloud_protocol::units::format::pluralize;
 
 const WINDOW: Duration = Duration::from_secs(1);
 /// The most lines per window. A coordinator may show a job twice, as placed and as finished, so this allows five jobs.

@@ -8,13 +8,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use env_logger::fmt::style::{AnsiColor, Style};
 use image_cloud_base::cli::split_hints;
-use image_cloud_base::id::{NodeId, NodeLoad};
-use image_cloud_base::protocol::event::NodeEventKind;
-use image_cloud_base::protocol::message_summary::{Endpoint, MessageSummary};
-use image_cloud_base::protocol::narration;
-use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::terminal::terminal_width;
-use image_cloud_base::time::{MonotonicTime, format_local_time, unix_millis};
+use image_cloud_base::time::{format_local_time, unix_millis};
+use image_cloud_protocol::event::NodeEventKind;
+use image_cloud_protocol::id::{NodeId, NodeLoad};
+use image_cloud_protocol::message_summary::{Endpoint, MessageSummary};
+use image_cloud_protocol::narration;
+use image_cloud_protocol::status::NodeState;
+use image_cloud_protocol::time::MonotonicTime;
 use log::{Level, LevelFilter, Record};
 use parking_lot::Mutex;
 

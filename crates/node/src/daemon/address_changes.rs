@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use image_cloud_base::config::ConfigError;
-use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::platform::net;
-use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_base::timer::Ticker;
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::id::{MemberId, NodeId};
+use image_cloud_protocol::membership::MemberAddresses;
 
 use super::discovery::CONTACT_WINDOW;
 use super::own_address::network_host;

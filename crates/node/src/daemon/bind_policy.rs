@@ -35,7 +35,7 @@ fn require_loopback(node: &ConfiguredNode) -> Result<(), NodeError> {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::NodeId;
+    use image_cloud_protocol::id::NodeId;
 
     use super::*;
 

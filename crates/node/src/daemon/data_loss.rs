@@ -7,12 +7,12 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use image_cloud_base::protocol::event::NodeEventKind;
-use image_cloud_base::protocol::membership::format_quorum_loss;
-use image_cloud_base::protocol::peer_frame::HandshakeRejection;
-use image_cloud_base::protocol::status::StaleData;
 use image_cloud_base::task::spawn_blocking;
 use image_cloud_core::election;
+use image_cloud_protocol::event::NodeEventKind;
+use image_cloud_protocol::membership::format_quorum_loss;
+use image_cloud_protocol::peer_frame::HandshakeRejection;
+use image_cloud_protocol::status::StaleData;
 
 use crate::actor::node_core::NodeCoreEvent;
 use crate::data_dir::DataDir;

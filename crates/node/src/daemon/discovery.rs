@@ -22,11 +22,11 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use image_cloud_base::platform::net;
-use image_cloud_base::protocol::membership::majority;
-use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::task::spawn_blocking;
 use image_cloud_base::time::now;
 use image_cloud_base::timer::Ticker;
+use image_cloud_protocol::membership::majority;
+use image_cloud_protocol::status::NodeState;
 use tokio::task::JoinSet;
 
 use super::peer_messages::PeerServer;

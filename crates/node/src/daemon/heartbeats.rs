@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use image_cloud_base::protocol::load::LoadReport;
 use image_cloud_base::time;
 use image_cloud_base::timer::Ticker;
 use image_cloud_core::heartbeat_filter::HeartbeatFilter;
+use image_cloud_protocol::load::LoadReport;
 
 use crate::actor::outgoing_heartbeat::{HeartbeatInputs, OutgoingHeartbeat, next_heartbeat};
 use crate::panic_injection::{panic_if_requested, take_failure_request};

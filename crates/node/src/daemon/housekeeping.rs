@@ -13,13 +13,14 @@ use image_cloud_base::config::ClusterConfig;
 use image_cloud_base::config::secrets::{self, NodeSecrets, NodeTlsCredentials, SecretsError, has_ca_key};
 use image_cloud_base::platform::fs::disk_space;
 use image_cloud_base::platform::process::{Signal, SignalKind};
-use image_cloud_base::protocol::event::NodeEventKind;
-use image_cloud_base::protocol::status::{NodeHealthWarning, NodeResources, ResourceWarningKind};
-use image_cloud_base::protocol::user::{MAX_SIGNATURE_SKEW_MS, UnixMillis};
 use image_cloud_base::task::spawn_blocking;
 use image_cloud_base::terminal::{StandardStream, one_line};
-use image_cloud_base::time::{format_utc, now, unix_millis};
+use image_cloud_base::time::{now, unix_millis};
 use image_cloud_base::timer::Ticker;
+use image_cloud_protocol::event::NodeEventKind;
+use image_cloud_protocol::status::{NodeHealthWarning, NodeResources, ResourceWarningKind};
+use image_cloud_protocol::time::format_utc;
+use image_cloud_protocol::user::{MAX_SIGNATURE_SKEW_MS, UnixMillis};
 use log::LevelFilter;
 
 use super::options::NodeOptions;

@@ -5,10 +5,10 @@
 
 use image_cloud_base::config::secrets::SecretDirectory;
 use image_cloud_base::config::{ConfiguredNode, JoinStage, JoinedNode};
-use image_cloud_base::id::{MemberId, NodeId};
-use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_base::task::spawn_blocking;
 use image_cloud_core::membership::Membership;
+use image_cloud_protocol::id::{MemberId, NodeId};
+use image_cloud_protocol::membership::MemberAddresses;
 use tokio::sync::watch;
 
 use super::options::NodeOptions;

@@ -4,10 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::time::now;
 use image_cloud_base::timer::Ticker;
 use image_cloud_core::member_presence::{MemberPresenceView, NodeAbsenceTracker, PRESENCE_WINDOW};
+use image_cloud_protocol::event::NodeEventKind;
 
 use crate::services::Node;
 

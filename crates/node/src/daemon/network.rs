@@ -10,12 +10,12 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use image_cloud_base::config::{ConfiguredNode, JoinStage, JoinedNode};
-use image_cloud_base::id::{MemberId, NodeId};
-use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::protocol::membership::MemberAddresses;
-use image_cloud_base::protocol::peer_frame::RaftConnectionKind;
 use image_cloud_core::election::BootstrapMode;
 use image_cloud_core::membership::Membership;
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::id::{MemberId, NodeId};
+use image_cloud_protocol::membership::MemberAddresses;
+use image_cloud_protocol::peer_frame::RaftConnectionKind;
 
 use super::address_changes::copy_error;
 use super::options::NodeOptions;

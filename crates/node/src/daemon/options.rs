@@ -6,11 +6,11 @@ use std::net::{IpAddr, TcpListener};
 use std::path::PathBuf;
 
 use image_cloud_base::config::ClusterConfig;
-use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::net;
-use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_core::election::BootstrapMode;
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::membership::MemberAddresses;
 
 use crate::admin::NodeError;
 use crate::transport::dns::resolve_blocking;

@@ -7,11 +7,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use image_cloud_base::config::{ClusterConfig, HttpTlsMode, JoinedNode};
-use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::net;
-use image_cloud_base::protocol::address::HostAndPort;
 use image_cloud_base::signals::ShutdownSignalListener;
 use image_cloud_base::task::spawn_blocking;
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::id::NodeId;
 
 use super::options::NodeOptions;
 use super::shutdown::{ParentProcess, wait_for_exit_request};

@@ -5,13 +5,13 @@ use std::net::{IpAddr, TcpListener};
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use image_cloud_base::id::MemberId;
-use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
-use image_cloud_base::protocol::election::ElectionMessage;
-use image_cloud_base::protocol::message_summary::Endpoint;
-use image_cloud_base::protocol::peer_frame::PeerHeartbeat;
-use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
 use image_cloud_base::time;
+use image_cloud_protocol::blobs::{BlobRequest, BlobResponse};
+use image_cloud_protocol::election::ElectionMessage;
+use image_cloud_protocol::id::MemberId;
+use image_cloud_protocol::message_summary::Endpoint;
+use image_cloud_protocol::peer_frame::PeerHeartbeat;
+use image_cloud_protocol::state_sync::{StateSync, StateSyncResponse};
 
 use crate::actor::node_core::NodeCoreEvent;
 use crate::actor::{GetSyncState, HeartbeatReceived};

@@ -6,17 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use image_cloud_base::config::ClusterConfig;
-use image_cloud_base::id::{Incarnation, LogPosition, MemberId, NodeId, NodeLoad, Term};
-use image_cloud_base::protocol::election::{
-    CandidateStatus, ElectionMessage, ElectionRoundId, Heartbeat, ProbeVerdict,
-};
-use image_cloud_base::protocol::event::NodeEventKind;
-use image_cloud_base::protocol::heartbeat_acks::{HeartbeatAcks, PeerAck};
-use image_cloud_base::protocol::load::LoadReport;
-use image_cloud_base::protocol::peer_frame::PeerHeartbeat;
-use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::{now, unix_millis};
 use image_cloud_core::membership::Membership;
+use image_cloud_protocol::election::{CandidateStatus, ElectionMessage, ElectionRoundId, Heartbeat, ProbeVerdict};
+use image_cloud_protocol::event::NodeEventKind;
+use image_cloud_protocol::heartbeat_acks::{HeartbeatAcks, PeerAck};
+use image_cloud_protocol::id::{Incarnation, LogPosition, MemberId, NodeId, NodeLoad, Term};
+use image_cloud_protocol::load::LoadReport;
+use image_cloud_protocol::peer_frame::PeerHeartbeat;
+use image_cloud_protocol::status::NodeState;
 
 use super::peer_messages::InboundPeerHandler;
 use super::settings_tests::with_node;

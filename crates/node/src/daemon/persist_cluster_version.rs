@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_base::task::spawn_blocking;
+use image_cloud_protocol::cluster_version::ClusterVersion;
 
 use crate::console::detail;
 use crate::data_dir::DataDir;

@@ -4,9 +4,9 @@ use std::sync::{Arc, Weak};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use image_cloud_base::id::{LogPosition, Term};
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_core::membership::connection_policy::AckedLogPositions;
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::id::{LogPosition, Term};
 use tokio::sync::SetOnce;
 
 use crate::raft::RaftNode;

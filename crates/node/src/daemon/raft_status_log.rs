@@ -3,12 +3,13 @@
 
 use std::time::Duration;
 
-use image_cloud_base::id::{MemberId, NodeId, Term};
-use image_cloud_base::protocol::status::RaftRole;
-use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::time::now;
 use image_cloud_base::timer::Ticker;
-use image_cloud_base::units::format::pluralize;
 use image_cloud_core::election::RaftView;
+use image_cloud_protocol::id::{MemberId, NodeId, Term};
+use image_cloud_protocol::status::RaftRole;
+use image_cloud_protocol::time::MonotonicTime;
+use image_cloud_protocol::units::format::pluralize;
 
 use crate::console::detail;
 use crate::raft::RaftNode;
@@ -121,7 +122,7 @@ fn format_replication(leader: MemberId, view: &RaftView) -> String {
 mod tests {
     use std::collections::BTreeMap;
 
-    use image_cloud_base::id::{Incarnation, LogPosition, NodeId, Term};
+    use image_cloud_protocol::id::{Incarnation, LogPosition, NodeId, Term};
 
     use super::*;
 

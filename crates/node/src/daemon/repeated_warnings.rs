@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use image_cloud_base::time::{MonotonicTime, now};
-use image_cloud_base::units::format::pluralize;
+use image_cloud_base::time::now;
+use image_cloud_protocol::time::MonotonicTime;
+use image_cloud_protocol::units::format::pluralize;
 use log::{Level, Log, Metadata, Record};
 use parking_lot::Mutex;
 

@@ -6,13 +6,13 @@
 use std::time::Duration;
 
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode, ElectionConfig, ElectionStrategyName, LimitsConfig};
-use image_cloud_base::id::{MemberId, NodeId, NodeLoad};
-use image_cloud_base::protocol::reported_settings::{CURRENT_BUILD, ReportedSettings};
 use image_cloud_core::election::{self, ElectionStrategy};
 use image_cloud_core::heartbeat_filter::HeartbeatFilter;
 use image_cloud_core::job_admission::JobAdmissionSettings;
 use image_cloud_core::{failure_detector, failure_injection, node_lifecycle};
 use image_cloud_image::ImageSizeLimits;
+use image_cloud_protocol::id::{MemberId, NodeId, NodeLoad};
+use image_cloud_protocol::reported_settings::{CURRENT_BUILD, ReportedSettings};
 
 use super::heartbeats::HeartbeatSettings;
 use super::options::NodeOptions;

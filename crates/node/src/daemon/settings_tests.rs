@@ -10,8 +10,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode, HttpTlsMode};
-use image_cloud_base::id::{MemberId, NodeId, NodeLoad};
-use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::election::{BootstrapMode, ElectionSettings, ElectionStrategy};
 use image_cloud_core::failure_detector::FailureDetectorSettings;
 use image_cloud_core::failure_injection::{FailureInjectorInput, FailureInjectorSettings};
@@ -20,6 +18,8 @@ use image_cloud_core::job_admission::JobAdmissionSettings;
 use image_cloud_core::log_compaction::SnapshotThresholds;
 use image_cloud_core::node_lifecycle::NodeRecoverySettings;
 use image_cloud_image::ImageSizeLimits;
+use image_cloud_protocol::id::{MemberId, NodeId, NodeLoad};
+use image_cloud_protocol::time::MonotonicTime;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 

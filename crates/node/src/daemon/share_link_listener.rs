@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::Arc;
 
 use image_cloud_base::config::ClusterConfig;
-use image_cloud_base::protocol::membership::SHARE_LINK_PORT_OFFSET;
+use image_cloud_protocol::membership::SHARE_LINK_PORT_OFFSET;
 
 use crate::admin::NodeError;
 use crate::http;

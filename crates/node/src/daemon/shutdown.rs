@@ -13,11 +13,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use image_cloud_base::protocol::state_sync::{RECOVER_COMMAND, STOP_COMMAND};
-use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::signals::{ShutdownSignal, ShutdownSignalListener};
 use image_cloud_base::terminal::detect_terminals;
 use image_cloud_base::time::now;
+use image_cloud_protocol::state_sync::{RECOVER_COMMAND, STOP_COMMAND};
+use image_cloud_protocol::status::NodeState;
 use tokio::sync::{Mutex, mpsc};
 
 use crate::actor::StopNode;

@@ -7,11 +7,11 @@ use std::net::{IpAddr, TcpListener};
 use std::sync::Arc;
 
 use futures::FutureExt;
-use image_cloud_base::id::NodeLoad;
-use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::protocol::load::LoadParts;
-use image_cloud_base::protocol::status::{NodeStatus, RaftRole};
 use image_cloud_base::signals::ShutdownSignalListener;
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::id::NodeLoad;
+use image_cloud_protocol::load::LoadParts;
+use image_cloud_protocol::status::{NodeStatus, RaftRole};
 use tokio::sync::Notify;
 
 use super::housekeeping::wait_until_data_is_gone;

@@ -15,11 +15,11 @@ use image_cloud_base::config::secrets::{ADMIN_TOKEN_FILE, NodeSecrets};
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode, JoinedNode, read_bounded};
 use image_cloud_base::output::NonBlockingOutput;
 use image_cloud_base::platform::net;
-use image_cloud_base::protocol::invitation::CertificateFingerprint;
 use image_cloud_base::task::reserve_blocking_thread;
 use image_cloud_core::election::BootstrapMode;
 use image_cloud_core::pause_detector::OBSERVATION_INTERVAL;
 use image_cloud_image::CoverImage;
+use image_cloud_protocol::invitation::CertificateFingerprint;
 
 use super::housekeeping::{CertificateReloader, check_certificate_address, load_secrets};
 use super::options::{NodeOptions, bind};
@@ -31,13 +31,12 @@ use super::wiring::{NodeListeners, ProcessContext, internal_error, run_member};
 use super::{bind_policy, fd_limit, joined_node, lan, repeated_warnings, set_log_level, standby};
 use crate::admin::NodeError;
 use crate::data_dir::DataDir;
-use crate::http;
 use crate::jobs::WorkerContext;
-use crate::pause;
 use crate::services::{AdminTokenStore, Bucket};
 use crate::state::ClusterKeyFileCache;
 use crate::supervisor::{Supervisor, install_panic_hook};
 use crate::transport::NodeTlsConfig;
+use crate::{http, pause};
 
 /// How long a broken node may take to close its listeners and stop Raft.
 const FAILURE_STOP_TIMEOUT: Duration = Duration::from_secs(3);

@@ -16,6 +16,7 @@ use image_cloud_base::signals::ShutdownSignalListener;
 use image_cloud_base::task::spawn;
 use image_cloud_base::time;
 use image_cloud_core::failure_injection;
+use image_cloud_protocol::time::MonotonicTime;
 use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -293,7 +294,7 @@ fn start_actor(
     NodeActor::new(dependencies).start()
 }
 
-pub(super) fn build_core(now: time::MonotonicTime, options: &NodeOptions, settings: NodeCoreSettings) -> NodeCore {
+pub(super) fn build_core(now: MonotonicTime, options: &NodeOptions, settings: NodeCoreSettings) -> NodeCore {
     let heartbeat_interval = heartbeat_settings(&options.config).interval;
     let heartbeat_phase = Duration::ZERO;
     NodeCore::new(now, options.seed, settings).with_heartbeat_timer(heartbeat_interval, heartbeat_phase)

@@ -1,9 +1,9 @@
 //! The endpoint for job announcements, in which a client lists its image jobs and asks which node should run each.
 
 use actix_web::{HttpRequest, HttpResponse, web};
-use image_cloud_base::protocol::job::{EncryptionResponse, JobAnnouncementBatch, route};
-use image_cloud_base::protocol::placement::PlacementHints;
-use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_protocol::job::{EncryptionResponse, JobAnnouncementBatch, route};
+use image_cloud_protocol::placement::PlacementHints;
+use image_cloud_protocol::problem_details::ProblemCode;
 
 use super::body_limits::SmallRawBody;
 use super::error::ApiError;

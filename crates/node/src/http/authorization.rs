@@ -14,10 +14,10 @@ use actix_web::middleware::{Next, from_fn};
 use actix_web::{Error, HttpMessage, HttpRequest, Route, web};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use image_cloud_base::protocol::event::NodeEventKind;
-use image_cloud_base::protocol::invitation::CertificateFingerprint;
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::{backup, job, membership, sharing_api};
+use image_cloud_protocol::event::NodeEventKind;
+use image_cloud_protocol::invitation::CertificateFingerprint;
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::{backup, job, membership, sharing_api};
 
 use super::error::ApiError;
 use super::signature_auth;

@@ -17,7 +17,7 @@ use actix_web::web::{self, JsonBody};
 use actix_web::{Error, FromRequest, HttpRequest};
 use futures::future::LocalBoxFuture;
 use futures::{FutureExt, StreamExt};
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 use serde::de::DeserializeOwned;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;

@@ -8,8 +8,8 @@ use actix_web::http::StatusCode;
 use actix_web::http::header::{CONTENT_TYPE, HeaderValue, LOCATION, RETRY_AFTER, WWW_AUTHENTICATE};
 use actix_web::{HttpRequest, HttpResponse, ResponseError};
 use image_cloud_base::identity::AUTH_SCHEME;
-use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::job::route;
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 
 /// Wraps a [`ProblemDetails`] as an actix-web error response.
 #[derive(Debug)]
@@ -141,7 +141,7 @@ pub async fn method_not_allowed(request: HttpRequest) -> Result<HttpResponse, Ap
 mod tests {
     use actix_web::body::MessageBody;
     use actix_web::test::TestRequest;
-    use image_cloud_base::id::NodeId;
+    use image_cloud_protocol::id::NodeId;
 
     use super::*;
 

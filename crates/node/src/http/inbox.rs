@@ -4,12 +4,12 @@
 //! published with an `Appear` request.
 
 use actix_web::{HttpRequest, HttpResponse, web};
-use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::inbox::{
+use image_cloud_protocol::id::RequestId;
+use image_cloud_protocol::inbox::{
     InboxPage, InboxRequest, InboxResponse, MAX_INBOX_PAGE_SIZE, MAX_PRESENCE_ADDRESSES, route,
 };
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::rights::MAX_VIEWS;
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::rights::MAX_VIEWS;
 use serde::Deserialize;
 use utoipa::IntoParams;
 

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use actix_web::http::header::HeaderValue;
 use actix_web::{HttpRequest, HttpResponseBuilder};
-use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::now;
 use image_cloud_core::job_scheduler::JobTerms;
+use image_cloud_protocol::job::route;
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::status::NodeState;
 
 use super::error::ApiError;
 use crate::services::{Node, UnverifiedSignature};
@@ -79,9 +79,9 @@ fn digest(kind: &str, name: impl AsRef<[u8]>) -> u64 {
 #[cfg(test)]
 mod tests {
     use actix_web::test::TestRequest;
-    use image_cloud_base::id::{RequestId, UserId, UserKeyId};
     use image_cloud_base::identity::{AuthorizationHeader, UserPrivateKeys};
-    use image_cloud_base::protocol::user::{BodyHash, UnixMillis};
+    use image_cloud_protocol::id::{RequestId, UserId, UserKeyId};
+    use image_cloud_protocol::user::{BodyHash, UnixMillis};
 
     use super::*;
 

@@ -16,15 +16,16 @@ use std::time::Duration;
 use actix_web::{HttpRequest, HttpResponse, web};
 use image_cloud_base::config::secrets::shared_files::{self, CLIENT_FILES, NODE_FILES};
 use image_cloud_base::config::secrets::{ADMIN_TOKEN_FILE, AdminToken, has_ca_key};
-use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::protocol::event::NodeEventKind;
-use image_cloud_base::protocol::join::{
+use image_cloud_base::task::spawn_blocking;
+use image_cloud_base::time::now;
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::event::NodeEventKind;
+use image_cloud_protocol::join::{
     JoinCode, JoinCodeRequest, JoinCodeResponse, JoinRequest, JoinResponse, MAX_CODE_TTL_MS, route,
 };
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
-use image_cloud_base::protocol::user::UnixMillis;
-use image_cloud_base::task::spawn_blocking;
-use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::time::MonotonicTime;
+use image_cloud_protocol::user::UnixMillis;
 use parking_lot::Mutex;
 
 use super::authorization::{AdminAction, HttpAccessPolicy, RequiredAuth, peer_ip};

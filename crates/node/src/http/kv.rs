@@ -10,14 +10,14 @@ use actix_web::http::header::{IF_MATCH, IF_NONE_MATCH};
 use actix_web::{HttpRequest, HttpResponse, web};
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
-use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::kv::{
+use image_cloud_protocol::id::RequestId;
+use image_cloud_protocol::kv::{
     KvAtomicBatch, KvBatchOperation, KvItem, KvListResponse, KvWriteResponse, MAX_OPERATIONS, StateHashResponse, route,
 };
-use image_cloud_base::protocol::ledger::{
+use image_cloud_protocol::ledger::{
     KvOperation, KvPrecondition, LedgerCommandResult, LedgerWriteCommand, VersionedKeyValue,
 };
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 use serde::Deserialize;
 use utoipa::IntoParams;
 

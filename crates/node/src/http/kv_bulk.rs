@@ -4,13 +4,13 @@
 use actix_web::http::StatusCode;
 use actix_web::{HttpRequest, HttpResponse, web};
 use futures::future::join;
-use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::kv::{
+use image_cloud_base::time::now;
+use image_cloud_protocol::id::RequestId;
+use image_cloud_protocol::kv::{
     KvBatchOperation, KvBulkItemResult, KvBulkRequest, KvBulkRequestItem, KvBulkResponse, KvItem, MAX_OPERATIONS, route,
 };
-use image_cloud_base::protocol::ledger::LedgerWriteCommand;
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
-use image_cloud_base::time::now;
+use image_cloud_protocol::ledger::LedgerWriteCommand;
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 
 use super::body_limits::LargeJsonBody;
 use super::error::ApiError;

@@ -10,10 +10,10 @@ use std::time::Duration;
 use actix_web::{HttpRequest, HttpResponse, web};
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
-use image_cloud_base::protocol::kv::{KvItem, KvWatchEvent, route};
-use image_cloud_base::protocol::ledger::KvChange;
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::time::now;
+use image_cloud_protocol::kv::{KvItem, KvWatchEvent, route};
+use image_cloud_protocol::ledger::KvChange;
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 use serde::Deserialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use utoipa::IntoParams;
@@ -262,7 +262,7 @@ fn encode_chunk(changes: Vec<KvChange>) -> serde_json::Result<EncodedChunk> {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::protocol::ledger::VersionedKeyValue;
+    use image_cloud_protocol::ledger::VersionedKeyValue;
 
     use super::*;
 

@@ -7,7 +7,7 @@
 use std::net::SocketAddr;
 
 use actix_web::{HttpRequest, web};
-use image_cloud_base::protocol::address::HostAndPort;
+use image_cloud_protocol::address::HostAndPort;
 
 use super::authorization::HttpAccessPolicy;
 use crate::services::Node;
@@ -52,7 +52,7 @@ mod tests {
 
     use actix_web::test::TestRequest;
     use image_cloud_base::config::secrets::AdminToken;
-    use image_cloud_base::protocol::invitation::CertificateFingerprint;
+    use image_cloud_protocol::invitation::CertificateFingerprint;
 
     use super::*;
     use crate::services::AdminTokenStore;

@@ -1,9 +1,9 @@
 //! Endpoint that shows the tail of the Raft log in human-readable form.
 
 use actix_web::{HttpResponse, web};
-use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::log_tail::{LogTail, MAX_ENTRIES};
-use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_protocol::job::route;
+use image_cloud_protocol::log_tail::{LogTail, MAX_ENTRIES};
+use image_cloud_protocol::problem_details::ProblemCode;
 use serde::Deserialize;
 use utoipa::IntoParams;
 

@@ -5,9 +5,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use actix_web::{HttpResponse, web};
-use image_cloud_base::protocol::mailbox::{self, MailboxMessage, MailboxRequest};
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
-use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::time::now;
+use image_cloud_protocol::mailbox;
+use image_cloud_protocol::mailbox::{MailboxMessage, MailboxRequest};
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::time::MonotonicTime;
 use parking_lot::Mutex;
 
 use super::authorization::UnloggedAdminRequest;

@@ -1,8 +1,8 @@
 //! Cluster membership endpoints. Changes require the admin token.
 
 use actix_web::{HttpRequest, HttpResponse, web};
-use image_cloud_base::protocol::membership::{MemberList, MembershipChangeRequest, MembershipChangeResponse, route};
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::membership::{MemberList, MembershipChangeRequest, MembershipChangeResponse, route};
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 
 use super::body_limits::SmallJsonBody;
 use super::error::ApiError;

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use actix_web::{HttpResponse, web};
-use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::load::LoadParts;
-use image_cloud_base::protocol::node_counters::{ELECTION_STEPS, NodeCounters};
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
-use image_cloud_base::protocol::status::{NodeResources, NodeState, NodeStatus, RaftRole, ResourceWarningKind};
+use image_cloud_protocol::job::route;
+use image_cloud_protocol::load::LoadParts;
+use image_cloud_protocol::node_counters::{ELECTION_STEPS, NodeCounters};
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::status::{NodeResources, NodeState, NodeStatus, RaftRole, ResourceWarningKind};
 use prometheus::{Counter, Gauge, GaugeVec, IntCounterVec, Opts, Registry, TEXT_FORMAT, TextEncoder};
 
 use super::error::ApiError;

@@ -10,11 +10,11 @@ use actix_web::dev::{ServiceRequest, ServiceResponse};
 use actix_web::http::header::{HOST, HeaderName, HeaderValue, ORIGIN};
 use actix_web::middleware::Next;
 use actix_web::{Error, HttpRequest, HttpResponse, web};
-use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::kv;
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time::now;
+use image_cloud_protocol::job::route;
+use image_cloud_protocol::kv;
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::status::NodeState;
 
 use super::authorization::HttpAccessPolicy;
 use super::connection_fairness::ConnectionYieldBudget;

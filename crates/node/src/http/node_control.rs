@@ -6,27 +6,26 @@
 use std::time::Duration;
 
 use actix_web::{HttpRequest, HttpResponse, HttpResponseBuilder, web};
-use image_cloud_base::protocol::election::ElectionDetails;
-use image_cloud_base::protocol::event::NodeEvent;
-use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::load::AddLoadRequest;
-use image_cloud_base::protocol::network_faults::NetworkLinkFault;
-use image_cloud_base::protocol::node_counters::NODE_COUNTERS;
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
-use image_cloud_base::protocol::reported_settings::NODE_SETTINGS;
-use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
-use image_cloud_base::protocol::status::{NodeControlResponse, NodeState, NodeStatus};
-use image_cloud_base::protocol::upload_progress::UPLOAD_REPORT;
-use image_cloud_base::units::format::format_duration;
+use image_cloud_protocol::election::ElectionDetails;
+use image_cloud_protocol::event::NodeEvent;
+use image_cloud_protocol::job::route;
+use image_cloud_protocol::load::AddLoadRequest;
+use image_cloud_protocol::network_faults::NetworkLinkFault;
+use image_cloud_protocol::node_counters::NODE_COUNTERS;
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::reported_settings::NODE_SETTINGS;
+use image_cloud_protocol::state_sync::SimulateFailureRequest;
+use image_cloud_protocol::status::{NodeControlResponse, NodeState, NodeStatus};
+use image_cloud_protocol::units::format::format_duration;
+use image_cloud_protocol::upload_progress::UPLOAD_REPORT;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::authorization::AdminAction;
 use super::body_limits::SmallJsonBody;
 use super::error::ApiError;
-use super::lan_addresses;
 use super::openapi_errors::{CommandErrors, CommonErrors, QueryErrors, ReadinessErrors};
-use super::upload_progress;
+use super::{lan_addresses, upload_progress};
 use crate::services::{Node, ReadinessKind};
 
 /// `Retry-After` value for a restart while the node is still shutting down, in milliseconds.
@@ -230,7 +229,7 @@ pub async fn readyz(node: web::Data<Node>, query: web::Query<ReadinessUrlQuery>)
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::NodeId;
+    use image_cloud_protocol::id::NodeId;
 
     use super::*;
 

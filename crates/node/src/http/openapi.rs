@@ -4,9 +4,9 @@ use std::sync::LazyLock;
 
 use actix_web::http::header::{CACHE_CONTROL, ETag, EntityTag, Header as _, IfNoneMatch};
 use actix_web::{HttpRequest, HttpResponse};
-use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::kv::KvWatchEvent;
-use image_cloud_base::protocol::problem_details::ProblemDetails;
+use image_cloud_protocol::job::route;
+use image_cloud_protocol::kv::KvWatchEvent;
+use image_cloud_protocol::problem_details::ProblemDetails;
 use utoipa::openapi::OpenApi as OpenApiDocument;
 use utoipa::openapi::security::{ApiKey, ApiKeyValue, HttpAuthScheme, HttpBuilder, SecurityScheme};
 use utoipa::{Modify, OpenApi};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_protocol::problem_details::ProblemCode;
 use utoipa::IntoResponses;
 use utoipa::openapi::{ContentBuilder, Header, Ref, RefOr, Response, ResponseBuilder};
 

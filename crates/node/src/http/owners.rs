@@ -1,10 +1,10 @@
 //! Endpoints for an owner's fence and record (`protocol/owner.rs`).
 
 use actix_web::{HttpRequest, HttpResponse, web};
-use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::blobs::FileHash;
-use image_cloud_base::protocol::owner::{OwnerChangeResponse, OwnerState, RecordWriteRequest, route};
-use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_protocol::blobs::FileHash;
+use image_cloud_protocol::id::RequestId;
+use image_cloud_protocol::owner::{OwnerChangeResponse, OwnerState, RecordWriteRequest, route};
+use image_cloud_protocol::problem_details::ProblemCode;
 use serde::Deserialize;
 use utoipa::IntoParams;
 

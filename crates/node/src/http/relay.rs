@@ -19,11 +19,12 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
-use image_cloud_base::id::{RequestId, UserId};
-use image_cloud_base::protocol::inbox::{InboxItem, InboxItemKind, InboxItemState, RELAY_WAIT_TIMEOUT_MS, route};
-use image_cloud_base::protocol::job;
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
-use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::time::now;
+use image_cloud_protocol::id::{RequestId, UserId};
+use image_cloud_protocol::inbox::{InboxItem, InboxItemKind, InboxItemState, RELAY_WAIT_TIMEOUT_MS, route};
+use image_cloud_protocol::job;
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::time::MonotonicTime;
 use parking_lot::{Mutex, MutexGuard};
 use serde::Deserialize;
 use tokio::sync::{Notify, mpsc};
@@ -342,9 +343,9 @@ impl ThrottledTransfer {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::ImageId;
-    use image_cloud_base::protocol::blobs::FileHash;
-    use image_cloud_base::protocol::user::{PublicKey, UnixMillis, User, UserPublicKeys};
+    use image_cloud_protocol::blobs::FileHash;
+    use image_cloud_protocol::id::ImageId;
+    use image_cloud_protocol::user::{PublicKey, UnixMillis, User, UserPublicKeys};
 
     use super::*;
 

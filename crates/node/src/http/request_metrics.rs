@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use actix_web::dev::ServiceRequest;
 use actix_web::http::StatusCode;
-use image_cloud_base::protocol::job::ImageJobKind;
-use image_cloud_base::protocol::{job, kv, sharing_api};
+use image_cloud_protocol::job::ImageJobKind;
+use image_cloud_protocol::{job, kv, sharing_api};
 use prometheus::core::Collector;
 use prometheus::{Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, Opts};
 

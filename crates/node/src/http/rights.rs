@@ -2,10 +2,10 @@
 //! reserves views for offline use. Clients send only an image's header, never the image.
 
 use actix_web::{HttpRequest, HttpResponse, web};
-use image_cloud_base::id::{ImageId, RequestId};
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::rights::ImageRightsAction;
-use image_cloud_base::protocol::sharing_api::{
+use image_cloud_protocol::id::{ImageId, RequestId};
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::rights::ImageRightsAction;
+use image_cloud_protocol::sharing_api::{
     ImageRightsActionRequest, ImageRightsActionResponse, ImageRightsLookupRequest, OwnedImageList, RightsInfo,
     SealedImageHeaderRequest, SealedImageHeaderResponse, route,
 };

@@ -9,8 +9,8 @@ use actix_web::http::Method;
 use actix_web::http::header::Allow;
 use actix_web::middleware::from_fn;
 use actix_web::{FromRequest, Handler, HttpRequest, Resource, Responder, Route, web};
-use image_cloud_base::protocol::job::ImageJobKind;
-use image_cloud_base::protocol::kv::route::KV;
+use image_cloud_protocol::job::ImageJobKind;
+use image_cloud_protocol::kv::route::KV;
 use utoipa::openapi::HttpMethod;
 
 use super::authorization::{HttpAccessPolicy, RequiredAuth, SignatureCheckStage};

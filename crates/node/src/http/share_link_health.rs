@@ -1,8 +1,8 @@
 //! The health check of the share link port, with which a reverse proxy chooses a node.
 
 use actix_web::web;
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::status::NodeState;
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::status::NodeState;
 
 use super::error::ApiError;
 use crate::services::Node;

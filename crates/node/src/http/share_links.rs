@@ -3,9 +3,9 @@
 //! A link's owner refers to it by its *number*. `node.link_place` holds the base URL under which links are opened.
 
 use actix_web::{HttpRequest, HttpResponse, web};
-use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::inbox::InboxResponse;
-use image_cloud_base::protocol::share_links::{
+use image_cloud_protocol::id::RequestId;
+use image_cloud_protocol::inbox::InboxResponse;
+use image_cloud_protocol::share_links::{
     CreateShareLinkRequest, CreateShareLinkResponse, PutShareLinkRequest, ShareLinkListResponse, route,
 };
 use serde::Deserialize;

@@ -6,12 +6,12 @@ use actix_web::http::header::{AUTHORIZATION, AsHeaderName};
 use actix_web::{HttpMessage, HttpRequest, web};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use image_cloud_base::id::RequestId;
 use image_cloud_base::identity::{AUTH_SCHEME, AuthorizationHeader};
-use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::ledger::LedgerError;
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::user::{BodyHash, MAX_SIGNATURE_SKEW_MS};
+use image_cloud_protocol::id::RequestId;
+use image_cloud_protocol::job::route;
+use image_cloud_protocol::ledger::LedgerError;
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::user::{BodyHash, MAX_SIGNATURE_SKEW_MS};
 use serde::de::DeserializeOwned;
 
 use super::body_limits;

@@ -12,9 +12,9 @@ use actix_web::dev::{ServiceRequest, ServiceResponse};
 use actix_web::guard::{Any, Get, Head};
 use actix_web::middleware::{Next, from_fn};
 use actix_web::{App, Error, HttpResponse, Route, web};
-use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::status::{NodeControlResponse, NodeStatus};
+use image_cloud_protocol::job::route;
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::status::{NodeControlResponse, NodeStatus};
 use tokio::sync::Notify;
 
 use super::authorization::{HttpAccessPolicy, RequiredAuth, SignatureCheckStage};

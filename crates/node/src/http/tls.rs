@@ -61,7 +61,7 @@ mod tests {
     use std::net::IpAddr;
 
     use image_cloud_base::config::secrets::{CertificateAuthority, CertificateValidity};
-    use image_cloud_base::id::NodeId;
+    use image_cloud_protocol::id::NodeId;
     use rustls::pki_types::ServerName;
     use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConnection};
 

@@ -1,8 +1,8 @@
 //! The endpoint that finalizes a cluster upgrade.
 
 use actix_web::{HttpResponse, web};
-use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::status::ClusterUpgradeResponse;
+use image_cloud_protocol::job::route;
+use image_cloud_protocol::status::ClusterUpgradeResponse;
 
 use super::error::ApiError;
 use super::openapi_errors::UpgradeErrors;

@@ -12,7 +12,7 @@ use actix_web::error::PayloadError;
 use actix_web::{HttpRequest, web};
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt};
-use image_cloud_base::protocol::upload_progress::{MAX_QUERIED_UPLOADS, UPLOAD_ID, UploadReport, UploadTimeLimits};
+use image_cloud_protocol::upload_progress::{MAX_QUERIED_UPLOADS, UPLOAD_ID, UploadReport, UploadTimeLimits};
 use parking_lot::Mutex;
 
 /// The uploads of one listener. An entry lasts as long as its request, so the connection limit bounds their number.

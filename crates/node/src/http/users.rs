@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use actix_web::{HttpRequest, HttpResponse, web};
-use image_cloud_base::id::{RequestId, UserId};
-use image_cloud_base::protocol::invitation::{InvitationCode, encode_secret};
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::sharing_api::{
+use image_cloud_protocol::id::{RequestId, UserId};
+use image_cloud_protocol::invitation::{InvitationCode, encode_secret};
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::sharing_api::{
     ClusterIdentityResponse, InvitationRequest, InvitationResponse, RegisterUserRequest, RotateUserKeysRequest,
     UserChangeResponse, UserList, route,
 };
-use image_cloud_base::protocol::user::check_name;
-use image_cloud_base::units::format::format_duration;
+use image_cloud_protocol::units::format::format_duration;
+use image_cloud_protocol::user::check_name;
 use serde::Deserialize;
 use utoipa::IntoParams;
 

@@ -16,16 +16,17 @@ use std::time::Duration;
 
 use actix::{Message, Recipient};
 use bytes::Bytes;
-use image_cloud_base::buffers::max_capacity;
-use image_cloud_base::id::{NodeId, NodeLoad, RequestId};
-use image_cloud_base::protocol::job::ImageJobKind;
-use image_cloud_base::protocol::load::JobWork;
-use image_cloud_base::protocol::placement::NodeReport;
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
-use image_cloud_base::time::{self, MonotonicTime};
+use image_cloud_base::time;
 use image_cloud_core::job_admission::{CompletedJob, JobAdmissionSettings};
 use image_cloud_core::job_scheduler::{JobTerms, Ticket};
+use image_cloud_image::buffers::max_capacity;
 use image_cloud_image::{ImageSizeLimits, ImageTask};
+use image_cloud_protocol::id::{NodeId, NodeLoad, RequestId};
+use image_cloud_protocol::job::ImageJobKind;
+use image_cloud_protocol::load::JobWork;
+use image_cloud_protocol::placement::NodeReport;
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::time::MonotonicTime;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 
@@ -97,7 +98,7 @@ impl JobQueue {
     }
 
     #[cfg(test)]
-    pub(crate) fn load_inputs(&self) -> image_cloud_base::load_formula::LoadInputs {
+    pub(crate) fn load_inputs(&self) -> image_cloud_load::load_formula::LoadInputs {
         self.lock_state().load_inputs(time::now())
     }
 
@@ -412,8 +413,8 @@ fn stopping_error() -> ProblemDetails {
 #[cfg(test)]
 mod tests {
     use actix::{Actor, AsyncContext, Context, Handler};
-    use image_cloud_base::protocol::job::SealedImageEncoding;
     use image_cloud_image::ImageAccessTerms;
+    use image_cloud_protocol::job::SealedImageEncoding;
 
     use image_cloud_core::job_admission::JobCounters;
 

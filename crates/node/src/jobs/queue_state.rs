@@ -7,18 +7,19 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use image_cloud_base::id::{NodeId, NodeLoad, RequestId};
-use image_cloud_base::load_formula::{self, LoadInputs};
-use image_cloud_base::protocol::load::{AddedLoad, JobWork, LoadParts, LoadReport, WorkReport};
-use image_cloud_base::protocol::placement::NodeReport;
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
-use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::external_load::ExternalLoad;
 use image_cloud_core::job_admission::{
     AdmissionController, JobAdmissionDecision, JobAdmissionSettings, JobCounters, JobPhase,
 };
 use image_cloud_core::job_scheduler::{JobScheduler, JobTerms, SchedulerEffect, Ticket};
 use image_cloud_core::service_time::ServiceTimeEstimator;
+use image_cloud_load::load_formula;
+use image_cloud_load::load_formula::LoadInputs;
+use image_cloud_protocol::id::{NodeId, NodeLoad, RequestId};
+use image_cloud_protocol::load::{AddedLoad, JobWork, LoadParts, LoadReport, WorkReport};
+use image_cloud_protocol::placement::NodeReport;
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::smoothed_usage::SmoothedUsage;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::time::MonotonicTime;
 
 /// Time constant of the averages. It is that of CPU starvation, so that all measured terms of a load react alike.
 const SMOOTHING_WINDOW: Duration = Duration::from_secs(5);

@@ -11,7 +11,8 @@ use std::time::Duration;
 use actix::dev::{MessageResponse, OneshotSender};
 use actix::{Actor, Addr, Arbiter, AsyncContext, Context, Handler, Message};
 use image_cloud_base::platform::process::threads;
-use image_cloud_base::time::{self, MonotonicTime};
+use image_cloud_base::time;
+use image_cloud_protocol::time::MonotonicTime;
 use parking_lot::Mutex;
 
 use super::queue::QueuedImageJob;
@@ -216,8 +217,8 @@ mod tests {
     use std::sync::OnceLock;
 
     use image_cloud_base::config::secrets;
-    use image_cloud_base::id::NodeId;
     use image_cloud_image::{CoverImage, ImageSizeLimits};
+    use image_cloud_protocol::id::NodeId;
 
     use super::*;
     use crate::state::ClusterKeyFileCache;

@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use actix::{Actor, Addr, SyncArbiter, SyncContext};
 use aws_lc_rs::rand::{SecureRandom, SystemRandom};
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
-use image_cloud_base::units::format::format_size;
-use image_cloud_base::{buffers, thread_scheduling, time};
+use image_cloud_base::{thread_scheduling, time};
 use image_cloud_core::job_admission::CompletedJob;
 use image_cloud_image::buffer_pool::process_pool as shared_buffer_pool;
 use image_cloud_image::{
     BufferPool, ClusterId, CoverImage, DataKey, ImageError, ImageNonce, ImageSizeLimits, ImageTask, SealKeys,
-    SealOptions,
+    SealOptions, buffers,
 };
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::units::format::format_size;
 
 use super::queue::QueuedImageJob;
 use crate::console;

@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use image_cloud_base::protocol::ledger::KvChange;
+use image_cloud_protocol::ledger::KvChange;
 use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
 use tokio::sync::watch;

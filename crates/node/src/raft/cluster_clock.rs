@@ -3,13 +3,14 @@
 
 use std::sync::Arc;
 
-use image_cloud_base::id::MemberId;
-use image_cloud_base::protocol::status::ClockSkew;
-use image_cloud_base::protocol::user::UnixMillis;
-use image_cloud_base::time::{self, MonotonicTime};
+use image_cloud_base::time;
 use image_cloud_core::ledger::MajorityClock;
 use image_cloud_core::membership::Membership;
 use image_cloud_core::pause_detector::PauseDetector;
+use image_cloud_protocol::id::MemberId;
+use image_cloud_protocol::status::ClockSkew;
+use image_cloud_protocol::time::MonotonicTime;
+use image_cloud_protocol::user::UnixMillis;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 

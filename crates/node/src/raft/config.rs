@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use image_cloud_base::id::MemberId;
+use image_cloud_protocol::id::MemberId;
 use openraft::{Config, SnapshotPolicy};
 
 use super::error::RaftError;
@@ -127,7 +127,7 @@ pub(super) fn build_config(settings: &RaftConfig, snapshot_policy: SnapshotPolic
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::{Incarnation, NodeId};
+    use image_cloud_protocol::id::{Incarnation, NodeId};
 
     use super::*;
 

@@ -10,11 +10,11 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use std::{io, thread};
 
-use image_cloud_base::id::MemberId;
 use image_cloud_base::platform::fs::disk_space;
 use image_cloud_base::platform::process::threads;
 use image_cloud_base::time::now;
 use image_cloud_core::disk_headroom::PeerDiskHeadroom;
+use image_cloud_protocol::id::MemberId;
 use parking_lot::Mutex;
 
 use crate::supervisor::Supervisor;

@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::id::{MemberId, NodeId, Term};
 use image_cloud_core::election::RaftView;
+use image_cloud_protocol::id::{MemberId, NodeId, Term};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::metrics::{RaftDataMetrics, RaftServerMetrics};
 use openraft::{AsyncRuntime, ServerState};

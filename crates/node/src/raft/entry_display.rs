@@ -4,14 +4,14 @@
 //! The *ledger* is the replicated state. A *tick* is a ledger entry without writes, which only advances the ledger's
 //! clock.
 
-use image_cloud_base::protocol::inbox::InboxAction;
-use image_cloud_base::protocol::ledger::{KvOperation, KvPrecondition, LedgerRequest, LedgerWriteCommand};
-use image_cloud_base::protocol::log_tail::RaftLogEntrySummary;
-use image_cloud_base::protocol::owner::OwnerAction;
-use image_cloud_base::protocol::rights::ImageRightsAction;
-use image_cloud_base::protocol::share_links::ShareLinkAction;
-use image_cloud_base::protocol::user::UserAccountCommand;
-use image_cloud_base::units::format::format_list;
+use image_cloud_protocol::inbox::InboxAction;
+use image_cloud_protocol::ledger::{KvOperation, KvPrecondition, LedgerRequest, LedgerWriteCommand};
+use image_cloud_protocol::log_tail::RaftLogEntrySummary;
+use image_cloud_protocol::owner::OwnerAction;
+use image_cloud_protocol::rights::ImageRightsAction;
+use image_cloud_protocol::share_links::ShareLinkAction;
+use image_cloud_protocol::units::format::format_list;
+use image_cloud_protocol::user::UserAccountCommand;
 
 use crate::raft::types::{Entry, Payload, RaftCommand, log_position};
 

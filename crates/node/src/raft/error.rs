@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use image_cloud_base::id::{MemberId, Term};
-use image_cloud_base::protocol::codec::CodecError;
-use image_cloud_base::protocol::status::ElectedCoordinator;
+use image_cloud_protocol::codec::CodecError;
+use image_cloud_protocol::id::{MemberId, Term};
+use image_cloud_protocol::status::ElectedCoordinator;
 use thiserror::Error;
 
 /// A fatal error that prevents Raft from starting or stops it.

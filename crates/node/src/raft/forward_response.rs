@@ -1,7 +1,7 @@
 //! Wire format of the leader's response to a forwarded write.
 
-use image_cloud_base::protocol::ledger::LedgerCommandResult;
-use image_cloud_base::protocol::user::UserPublicKeys;
+use image_cloud_protocol::ledger::LedgerCommandResult;
+use image_cloud_protocol::user::UserPublicKeys;
 use serde::{Deserialize, Serialize};
 
 use crate::raft::error::ProposeError;

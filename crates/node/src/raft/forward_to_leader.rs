@@ -8,11 +8,11 @@ use std::sync::atomic::Ordering;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use image_cloud_base::id::{MemberId, NodeId};
-use image_cloud_base::protocol::ledger::{CommandCaller, LedgerCommandResult, LedgerWriteCommand};
-use image_cloud_base::protocol::peer_frame::RaftConnectionKind;
 use image_cloud_base::task::spawn;
 use image_cloud_core::election::RaftView;
+use image_cloud_protocol::id::{MemberId, NodeId};
+use image_cloud_protocol::ledger::{CommandCaller, LedgerCommandResult, LedgerWriteCommand};
+use image_cloud_protocol::peer_frame::RaftConnectionKind;
 use openraft::AsyncRuntime;
 
 use super::RaftNode;

@@ -6,9 +6,9 @@
 use std::io;
 use std::path::Path;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::log_tail::{LogTail, RaftLogEntrySummary};
 use image_cloud_core::election::RaftView;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::log_tail::{LogTail, RaftLogEntrySummary};
 
 use crate::raft::entry_display::describe_entry;
 use crate::raft::log_store::{LogDump, WeakLogStore, read_files, read_stored_vote};
@@ -101,7 +101,7 @@ fn build_tail(
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::MemberId;
+    use image_cloud_protocol::id::MemberId;
     use openraft::storage::RaftLogStorage;
 
     use super::*;

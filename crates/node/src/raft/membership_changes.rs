@@ -8,9 +8,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use image_cloud_base::id::MemberId;
-use image_cloud_base::protocol::membership::{MAX_CATCH_UP_LAG, MemberAddresses};
 use image_cloud_core::membership::Membership;
+use image_cloud_protocol::id::MemberId;
+use image_cloud_protocol::membership::{MAX_CATCH_UP_LAG, MemberAddresses};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError as ApiError};
 use openraft::type_config::TypeConfigExt;
@@ -267,7 +267,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::{Incarnation, NodeId};
+    use image_cloud_protocol::id::{Incarnation, NodeId};
 
     use super::*;
 

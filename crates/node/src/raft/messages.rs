@@ -9,9 +9,9 @@
 //!
 //! The `serde(rename)` attributes keep the names under which the types were released.
 
-use image_cloud_base::id::{LogPosition, MemberId, Term};
-use image_cloud_base::protocol::ledger::LedgerWriteCommand;
-use image_cloud_base::protocol::peer_frame::OpaqueBytes;
+use image_cloud_protocol::id::{LogPosition, MemberId, Term};
+use image_cloud_protocol::ledger::LedgerWriteCommand;
+use image_cloud_protocol::peer_frame::OpaqueBytes;
 use openraft::AsyncRuntime;
 use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, TransferLeaderError, TransferLeaderRequest, VoteRequest,

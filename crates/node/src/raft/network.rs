@@ -13,11 +13,13 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, FuturesUnordered};
 use futures::{Stream, StreamExt};
-use image_cloud_base::id::{MemberId, Term};
-use image_cloud_base::protocol::codec::{self, CodecError};
-use image_cloud_base::protocol::membership::MemberAddresses;
-use image_cloud_base::protocol::peer_frame::{OpaqueBytes, RaftConnectionKind, max_transfer_time};
-use image_cloud_base::time::{self, MonotonicTime};
+use image_cloud_base::time;
+use image_cloud_protocol::codec;
+use image_cloud_protocol::codec::CodecError;
+use image_cloud_protocol::id::{MemberId, Term};
+use image_cloud_protocol::membership::MemberAddresses;
+use image_cloud_protocol::peer_frame::{OpaqueBytes, RaftConnectionKind, max_transfer_time};
+use image_cloud_protocol::time::MonotonicTime;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{Backoff, RPCOption, RPCTypes, stream_append_sequential};
 use openraft::raft::{

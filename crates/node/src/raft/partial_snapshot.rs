@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::peer_frame::max_transfer_time;
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::codec;
+use image_cloud_protocol::peer_frame::max_transfer_time;
+use image_cloud_protocol::time::MonotonicTime;
 
 use crate::raft::messages::SnapshotChunk;
 use crate::raft::network::SNAPSHOT_CHUNK_BYTES;
@@ -73,8 +73,8 @@ impl PartialSnapshot {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::MemberId;
-    use image_cloud_base::protocol::peer_frame::OpaqueBytes;
+    use image_cloud_protocol::id::MemberId;
+    use image_cloud_protocol::peer_frame::OpaqueBytes;
 
     use super::*;
     use crate::raft::types::SnapshotMeta;

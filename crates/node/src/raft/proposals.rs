@@ -22,14 +22,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use image_cloud_base::id::Term;
-use image_cloud_base::protocol::kv::MAX_OPERATIONS;
-use image_cloud_base::protocol::ledger::{LedgerCommandResult, LedgerRequest, LedgerTime, LedgerWriteCommand};
-use image_cloud_base::protocol::user::{MAX_NAME_BYTES, UnixMillis};
-use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::group_commit::GroupCommitPolicy;
 use image_cloud_core::ledger::{IDLE_TICK_INTERVAL_MS, LeaderClock, Ledger};
 use image_cloud_core::pause_detector::{Arrival, PauseDetector};
+use image_cloud_protocol::id::Term;
+use image_cloud_protocol::kv::MAX_OPERATIONS;
+use image_cloud_protocol::ledger::{LedgerCommandResult, LedgerRequest, LedgerTime, LedgerWriteCommand};
+use image_cloud_protocol::time::MonotonicTime;
+use image_cloud_protocol::user::{MAX_NAME_BYTES, UnixMillis};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::type_config::TypeConfigExt;
 use openraft::{AsyncRuntime, Instant, ServerState};
@@ -503,9 +503,9 @@ fn reject_stale_writes(batch: &mut Vec<WriteProposal>, detector: PauseDetector) 
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use image_cloud_base::id::RequestId;
-    use image_cloud_base::protocol::codec;
-    use image_cloud_base::protocol::ledger::{KvOperation, KvPrecondition};
+    use image_cloud_protocol::codec;
+    use image_cloud_protocol::id::RequestId;
+    use image_cloud_protocol::ledger::{KvOperation, KvPrecondition};
     use rand::rngs::SmallRng;
     use rand::{RngExt, SeedableRng};
 

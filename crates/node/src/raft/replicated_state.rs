@@ -6,15 +6,16 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use image_cloud_base::config::max_supported_version;
-use image_cloud_base::id::{ClusterId, MemberId};
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::codec::{self, CodecError};
-use image_cloud_base::protocol::election::ElectionResult;
-use image_cloud_base::protocol::ledger::KvChange;
 use image_cloud_core::ledger::{
     ImageTombstoneTable, InboxTable, Ledger, OfferBlobTable, OwnerTable, ShareLinkTable, UploadTable,
     UserKeyResetTable, WithdrawnBlobTable, WriteHistory,
 };
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::codec;
+use image_cloud_protocol::codec::CodecError;
+use image_cloud_protocol::election::ElectionResult;
+use image_cloud_protocol::id::{ClusterId, MemberId};
+use image_cloud_protocol::ledger::KvChange;
 use serde::{Serialize, Serializer};
 
 use crate::raft::types::{RaftCommand, RaftCommandOutcome};
@@ -275,11 +276,11 @@ fn derive_cluster_id(members: &BTreeSet<MemberId>) -> ClusterId {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::{Incarnation, NodeId, Term};
-    use image_cloud_base::protocol::election::ElectionCause;
-    use image_cloud_base::protocol::ledger::LedgerTime;
-    use image_cloud_base::protocol::status::ElectedCoordinator;
-    use image_cloud_base::protocol::user::UnixMillis;
+    use image_cloud_protocol::election::ElectionCause;
+    use image_cloud_protocol::id::{Incarnation, NodeId, Term};
+    use image_cloud_protocol::ledger::LedgerTime;
+    use image_cloud_protocol::status::ElectedCoordinator;
+    use image_cloud_protocol::user::UnixMillis;
 
     use super::*;
 

@@ -1,7 +1,7 @@
 //! Logs each change of this node's Raft role: follower, candidate, leader or learner.
 
-use image_cloud_base::id::{MemberId, NodeId, Term};
-use image_cloud_base::protocol::status::RaftRole;
+use image_cloud_protocol::id::{MemberId, NodeId, Term};
+use image_cloud_protocol::status::RaftRole;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 

@@ -3,7 +3,7 @@
 //! Watching openraft's server metrics directly would wake a follower on every append, because they contain the time of
 //! the last leader contact.
 
-use image_cloud_base::id::LogPosition;
+use image_cloud_protocol::id::LogPosition;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
 use openraft::type_config::alias::WatchReceiverOf;

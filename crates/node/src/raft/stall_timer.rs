@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::time::MonotonicTime;
 use parking_lot::{Mutex, MutexGuard};
 
 /// Recorded waits say nothing about the current latency once the timer has been idle for this long.

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use image_cloud_base::fs::create_private_directory;
-use image_cloud_base::id::MemberId;
 use image_cloud_base::task::spawn;
 use image_cloud_base::time;
+use image_cloud_protocol::id::MemberId;
 use openraft::SnapshotPolicy;
 use tokio::sync::watch;
 

@@ -5,10 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use futures::stream;
-use image_cloud_base::id::{ClusterId, LogPosition, MemberId};
-use image_cloud_base::protocol::codec::{self, CodecError};
-use image_cloud_base::protocol::membership::MemberAddresses;
 use image_cloud_core::ledger::Ledger;
+use image_cloud_protocol::codec;
+use image_cloud_protocol::codec::CodecError;
+use image_cloud_protocol::id::{ClusterId, LogPosition, MemberId};
+use image_cloud_protocol::membership::MemberAddresses;
 use openraft::Membership;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftStateMachine};
 

@@ -7,10 +7,11 @@ use std::sync::Arc;
 
 use futures::{Stream, StreamExt};
 use image_cloud_base::config::max_supported_version;
-use image_cloud_base::id::{MemberId, Term};
-use image_cloud_base::protocol::codec::{self, CodecError};
-use image_cloud_base::protocol::ledger::KvChange;
-use image_cloud_base::protocol::peer_frame::VersionMismatchError;
+use image_cloud_protocol::codec;
+use image_cloud_protocol::codec::CodecError;
+use image_cloud_protocol::id::{MemberId, Term};
+use image_cloud_protocol::ledger::KvChange;
+use image_cloud_protocol::peer_frame::VersionMismatchError;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{AsyncRuntime, EntryPayload, OptionalSend};
 use parking_lot::{Mutex, MutexGuard};

@@ -7,13 +7,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use image_cloud_base::id::{Incarnation, MemberId, NodeId, RequestId};
-use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::ledger::{KvOperation, LedgerWriteCommand};
-use image_cloud_base::protocol::membership::MemberAddresses;
-use image_cloud_base::protocol::peer_frame::RaftConnectionKind;
 use image_cloud_base::time;
 use image_cloud_core::membership::Membership;
+use image_cloud_protocol::codec;
+use image_cloud_protocol::id::{Incarnation, MemberId, NodeId, RequestId};
+use image_cloud_protocol::ledger::{KvOperation, LedgerWriteCommand};
+use image_cloud_protocol::membership::MemberAddresses;
+use image_cloud_protocol::peer_frame::RaftConnectionKind;
 
 use crate::raft::membership_changes::MembershipError;
 use crate::raft::messages::{AppendRequest, RaftRequestEnvelope, RaftRpcRequest, RaftRpcResponse};

@@ -6,12 +6,12 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-use image_cloud_base::id::{LogPosition, MemberId, Term};
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::election::ElectionResult;
-use image_cloud_base::protocol::ledger::{LedgerCommandResult, LedgerTime, LedgerWriteCommand};
-use image_cloud_base::protocol::membership::MemberAddresses;
-use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::election::ElectionResult;
+use image_cloud_protocol::id::{LogPosition, MemberId, Term};
+use image_cloud_protocol::ledger::{LedgerCommandResult, LedgerTime, LedgerWriteCommand};
+use image_cloud_protocol::membership::MemberAddresses;
+use image_cloud_protocol::user::UnixMillis;
 pub use openraft::AsyncRuntime;
 use openraft::{EntryPayload, OptionalSend, RaftTypeConfig};
 use serde::{Deserialize, Serialize};

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use image_cloud_base::id::{MemberId, Term};
-use image_cloud_base::protocol::node_counters::MessageCounts;
+use image_cloud_protocol::id::{MemberId, Term};
+use image_cloud_protocol::node_counters::MessageCounts;
 use parking_lot::Mutex;
 
 /// The votes for this node in the latest term in which it received any.

@@ -44,8 +44,8 @@
 //! expire a key more than 1% early or evict a cached result within its minute. Ledger time stops while there is no
 //! leader, which extends TTLs accordingly.
 
-use image_cloud_base::protocol::ledger::{LedgerCommandResult, LedgerRequest, LedgerWriteCommand};
 use image_cloud_core::ledger::Ledger;
+use image_cloud_protocol::ledger::{LedgerCommandResult, LedgerRequest, LedgerWriteCommand};
 
 use super::error::stale_write_error;
 use super::{AppliedWrite, ProposeError, RaftNode, forward_to_leader};

@@ -6,12 +6,13 @@ use std::io::{self, Write};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
-use image_cloud_base::protocol::backup::{self, BackupMember, BackupMetadata};
-use image_cloud_base::protocol::blobs::BlobRef;
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_base::task::spawn_blocking;
 use image_cloud_base::time::unix_millis;
 use image_cloud_image::ClusterKey;
+use image_cloud_protocol::backup;
+use image_cloud_protocol::backup::{BackupMember, BackupMetadata};
+use image_cloud_protocol::blobs::BlobRef;
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 use tokio::sync::mpsc::{Sender, channel};
 
 use super::node_handle::Node;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::status::{NodeResources, ResourceWarningKind};
 use image_cloud_base::time::format_local;
-use image_cloud_base::units::format::format_size;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::status::{NodeResources, ResourceWarningKind};
+use image_cloud_protocol::units::format::format_size;
 
 use crate::raft::reserved_bytes;
 

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::time::MonotonicTime;
 
 /// How long a request is held and retried during a leader change. This exceeds a leadership transfer and most
 /// elections. A held request completes as soon as there is a leader, sooner than a rejected client would retry.

@@ -12,19 +12,19 @@
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use image_cloud_base::id::UserId;
 use image_cloud_base::identity::{self, HpkeBinding};
-use image_cloud_base::protocol::blobs::OfferBlob;
-use image_cloud_base::protocol::inbox::{
+use image_cloud_core::ledger::{InboxRecord, Ledger};
+use image_cloud_protocol::blobs::OfferBlob;
+use image_cloud_protocol::id::UserId;
+use image_cloud_protocol::inbox::{
     InboxAction, InboxItem, InboxItemKind, InboxItemState, InboxLedgerCommand, InboxPage, InboxRequest, InboxResponse,
     MAX_INBOX_PAGE_SIZE, NewInboxItem,
 };
-use image_cloud_base::protocol::ledger::{
+use image_cloud_protocol::ledger::{
     CommandCaller, FencedRequest, LedgerCommandOutput, LedgerCommandResult, LedgerError, LedgerWriteCommand,
 };
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
-use image_cloud_base::protocol::user::UnixMillis;
-use image_cloud_core::ledger::{InboxRecord, Ledger};
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::user::UnixMillis;
 
 use super::rights::{DecryptedImageHeader, RightsService};
 use super::signature::AuthenticatedUser;

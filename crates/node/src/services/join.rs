@@ -12,16 +12,16 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use image_cloud_base::config::secrets::{AdminToken, random_bytes};
-use image_cloud_base::id::{MemberId, NodeId};
 use image_cloud_base::platform::net;
-use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::protocol::invitation::{SECRET_BYTES, encode_secret};
-use image_cloud_base::protocol::join::{JoiningNode, RELEASE};
-use image_cloud_base::protocol::ledger::CommandCaller;
-use image_cloud_base::protocol::membership::{MAX_MEMBERS, format_node_ids};
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
-use image_cloud_base::protocol::user::{InvitationId, UnixMillis, UserAccountCommand};
 use image_cloud_core::failure_detector::PortProbeOutcome;
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::id::{MemberId, NodeId};
+use image_cloud_protocol::invitation::{SECRET_BYTES, encode_secret};
+use image_cloud_protocol::join::{JoiningNode, RELEASE};
+use image_cloud_protocol::ledger::CommandCaller;
+use image_cloud_protocol::membership::{MAX_MEMBERS, format_node_ids};
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::user::{InvitationId, UnixMillis, UserAccountCommand};
 
 use super::node_handle::Node;
 use crate::transport::probe;

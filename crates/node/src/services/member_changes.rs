@@ -6,14 +6,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use image_cloud_base::id::{MemberId, NodeId};
-use image_cloud_base::protocol::membership::{HandshakeNodeStatus, MemberAddresses, MembershipChangeKind};
-use image_cloud_base::protocol::problem_details::ProblemDetails;
-use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_core::membership::{
     Membership, MembershipChangePlan, MembershipChangeRejectedError, MembershipContext, ValidatedMembershipChange,
     plan_admission, plan_removal, precheck,
 };
+use image_cloud_protocol::id::{MemberId, NodeId};
+use image_cloud_protocol::membership::{HandshakeNodeStatus, MemberAddresses, MembershipChangeKind};
+use image_cloud_protocol::problem_details::ProblemDetails;
+use image_cloud_protocol::user::UnixMillis;
 
 use crate::console::detail;
 use crate::raft::MembershipError;

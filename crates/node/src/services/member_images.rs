@@ -5,12 +5,12 @@
 
 use std::collections::BTreeSet;
 
-use image_cloud_base::id::{MemberId, NodeId};
-use image_cloud_base::protocol::membership::{
+use image_cloud_core::membership::{Membership, ValidatedMembershipChange};
+use image_cloud_protocol::id::{MemberId, NodeId};
+use image_cloud_protocol::membership::{
     MemberAddresses, MembershipChangeKind, MembershipChangeRequest, MembershipChangeResponse, route,
 };
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
-use image_cloud_core::membership::{Membership, ValidatedMembershipChange};
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 
 use super::BlobService;
 use super::members::{MembershipService, check_precondition, unless_stale};

@@ -1,8 +1,8 @@
 //! Records the new address of a member that has moved with its data. The node that finds the member at the new address
 //! reports the move to the leader, which verifies it and updates the membership.
 
-use image_cloud_base::id::MemberId;
-use image_cloud_base::protocol::membership::MemberAddresses;
+use image_cloud_protocol::id::MemberId;
+use image_cloud_protocol::membership::MemberAddresses;
 use serde::{Deserialize, Serialize};
 
 use super::members::{FORWARD_TIMEOUT, MembershipService};

@@ -66,19 +66,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix::Addr;
-use image_cloud_base::id::{MemberId, NodeId};
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::membership::{
-    HandshakeNodeStatus, MemberAddresses, MemberList, MemberRole, MemberStatus, MembershipChangeRequest,
-    MembershipChangeResponse, cluster_size_warning, format_quorum_loss,
-};
-use image_cloud_base::protocol::peer_frame::HandshakeRejection;
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
-use image_cloud_base::protocol::status::ClusterUpgradeResponse;
 use image_cloud_base::time;
 use image_cloud_core::election;
 use image_cloud_core::membership::{Membership, MembershipChangeRejectedError, ValidatedMembershipChange};
 use image_cloud_core::pause_detector::MIN_PAUSE;
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::id::{MemberId, NodeId};
+use image_cloud_protocol::membership::{
+    HandshakeNodeStatus, MemberAddresses, MemberList, MemberRole, MemberStatus, MembershipChangeRequest,
+    MembershipChangeResponse, cluster_size_warning, format_quorum_loss,
+};
+use image_cloud_protocol::peer_frame::HandshakeRejection;
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::status::ClusterUpgradeResponse;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
@@ -86,8 +86,7 @@ use super::ledger::LedgerService;
 use super::member_changes::{self, ABSTAIN_WINDOW, ChangeError};
 use crate::actor::node_core::NodeCoreEvent;
 use crate::actor::{GetLastContact, NodeActor};
-use crate::cluster_upgrade::handshake_timeout;
-use crate::cluster_upgrade::{UpgradeError, raise_cluster_version};
+use crate::cluster_upgrade::{UpgradeError, handshake_timeout, raise_cluster_version};
 use crate::console::detail;
 use crate::pause;
 use crate::raft::{MembershipError, ProposeError};

@@ -2,15 +2,15 @@
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use image_cloud_base::id::UserId;
-use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::ledger::{CommandCaller, FencedRequest, LedgerRequest, LedgerWriteCommand};
-use image_cloud_base::protocol::owner::{
+use image_cloud_protocol::blobs::{BlobRef, FileHash};
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::id::UserId;
+use image_cloud_protocol::ledger::{CommandCaller, FencedRequest, LedgerRequest, LedgerWriteCommand};
+use image_cloud_protocol::owner::{
     MAX_RECORD_FOOTPRINT_BYTES, OwnerAction, OwnerChangeResponse, OwnerCommand, OwnerState, PART_OVERHEAD_BYTES,
     RecordPart, RecordPartBody, RecordWrite, RecordWriteRequest,
 };
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 
 use super::blobs::BlobDownload;
 use super::rights::RightsService;

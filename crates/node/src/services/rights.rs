@@ -30,26 +30,26 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use image_cloud_base::id::{ClusterId, ImageId, RequestId, UserId};
 use image_cloud_base::identity::{self, ClusterKeyPair, HpkeBinding, ViewKey};
-use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::ledger::{
-    CommandCaller, FencedRequest, LedgerCommandOutput, LedgerCommandResult, LedgerError, LedgerWriteCommand,
-};
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
-use image_cloud_base::protocol::rights::{
-    ImageRightsAction, ImageRightsCommand, ImageRightsRecord, UnwrappedAccessTerms, check_rights,
-};
-use image_cloud_base::protocol::sharing_api::{
-    ImageRightsActionResponse, OwnedImage, OwnedImageList, OwnerDetails, RightsInfo, SealedImageHeaderRequest,
-    SealedImageHeaderResponse,
-};
-use image_cloud_base::protocol::user::{UnixMillis, User, UserPublicKeys, resolve_recipient};
-use image_cloud_base::units::format::{format_duration, format_size};
 use image_cloud_core::ledger::Ledger;
 use image_cloud_image::{
     DataKey, ImageAccessTerms, ImageError, ImageFileFormat, ImageKeyWrap, ImageNonce, KeyRing, SealedImageHeader,
 };
+use image_cloud_protocol::codec;
+use image_cloud_protocol::id::{ClusterId, ImageId, RequestId, UserId};
+use image_cloud_protocol::ledger::{
+    CommandCaller, FencedRequest, LedgerCommandOutput, LedgerCommandResult, LedgerError, LedgerWriteCommand,
+};
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::rights::{
+    ImageRightsAction, ImageRightsCommand, ImageRightsRecord, UnwrappedAccessTerms, check_rights,
+};
+use image_cloud_protocol::sharing_api::{
+    ImageRightsActionResponse, OwnedImage, OwnedImageList, OwnerDetails, RightsInfo, SealedImageHeaderRequest,
+    SealedImageHeaderResponse,
+};
+use image_cloud_protocol::units::format::{format_duration, format_size};
+use image_cloud_protocol::user::{UnixMillis, User, UserPublicKeys, resolve_recipient};
 
 use super::blobs::BlobService;
 use super::ledger::LedgerService;

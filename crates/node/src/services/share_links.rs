@@ -13,22 +13,22 @@ use std::collections::BTreeMap;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use futures::{StreamExt, TryStreamExt, stream};
-use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::blobs::FileHash;
-use image_cloud_base::protocol::inbox::InboxResponse;
-use image_cloud_base::protocol::ledger::{
+use image_cloud_core::ledger::{Ledger, ShareLinkRecord};
+use image_cloud_protocol::blobs::FileHash;
+use image_cloud_protocol::id::{ImageId, UserId};
+use image_cloud_protocol::inbox::InboxResponse;
+use image_cloud_protocol::ledger::{
     CommandCaller, FencedRequest, LedgerCommandOutput, LedgerCommandResult, LedgerError, LedgerRequest,
     LedgerWriteCommand,
 };
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
-use image_cloud_base::protocol::rights::{MAX_VIEWS, ViewBalance};
-use image_cloud_base::protocol::share_links::{
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::rights::{MAX_VIEWS, ViewBalance};
+use image_cloud_protocol::share_links::{
     CreateShareLinkRequest, MAX_IMAGES_PER_EDITABLE_LINK, MAX_IMAGES_PER_LINK, NewShareLink, PutShareLinkRequest,
     ShareLinkAction, ShareLinkCommand, ShareLinkImage, ShareLinkSummary, ShareLinkViewRequest, ShareLinkViewResponse,
     ShareLinkVisitorInfo,
 };
-use image_cloud_base::protocol::user::UnixMillis;
-use image_cloud_core::ledger::{Ledger, ShareLinkRecord};
+use image_cloud_protocol::user::UnixMillis;
 
 use super::blobs::BlobDownload;
 use super::rights::{DecryptedImageHeader, RightsService};

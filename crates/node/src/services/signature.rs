@@ -1,8 +1,8 @@
 //! The signer of a request, before and after verification.
 
-use image_cloud_base::id::{RequestId, UserId};
 use image_cloud_base::identity::AuthorizationHeader;
-use image_cloud_base::protocol::user::SignatureKeyAndTime;
+use image_cloud_protocol::id::{RequestId, UserId};
+use image_cloud_protocol::user::SignatureKeyAndTime;
 
 /// An unverified signature from the request headers. The handler that reads the body checks the body hash.
 #[derive(Clone, Debug)]

@@ -9,14 +9,12 @@ mod invitations;
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::id::{RequestId, UserId};
 use image_cloud_base::identity::{self, ClusterKeyPair, SignedRequestFields};
-use image_cloud_base::protocol::ledger::{CommandCaller, LedgerError, LedgerRequest, LedgerWriteCommand};
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
-use image_cloud_base::protocol::sharing_api::{
-    ClusterIdentityResponse, RegisterUserRequest, UserChangeResponse, UserList,
-};
-use image_cloud_base::protocol::user::{
+use image_cloud_protocol::id::{RequestId, UserId};
+use image_cloud_protocol::ledger::{CommandCaller, LedgerError, LedgerRequest, LedgerWriteCommand};
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::sharing_api::{ClusterIdentityResponse, RegisterUserRequest, UserChangeResponse, UserList};
+use image_cloud_protocol::user::{
     MAX_SIGNATURE_SKEW_MS, PublicKey, RegistrationAuthorization, SignatureKeyAndTime, UnixMillis, User,
     UserAccountCommand, UserPublicKeys, resolve_recipient,
 };

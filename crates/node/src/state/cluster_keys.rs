@@ -13,8 +13,9 @@ use image_cloud_base::config::secrets::{
     CLUSTER_KEY_FILE, ClusterKeyRing, OLD_KEYS_FILE, SecretsError, read_cluster_keys,
 };
 use image_cloud_base::platform::fs::{FileVersion, file_version};
-use image_cloud_base::time::{self, MonotonicTime};
+use image_cloud_base::time;
 use image_cloud_image::{ClusterKey, ImageError, ImageKeyWrap, KeyRing, SealedImageHeader};
+use image_cloud_protocol::time::MonotonicTime;
 use parking_lot::Mutex;
 
 /// Maximum age of the cached keys when opening a header. An image may still open for this long after its key is
@@ -158,10 +159,10 @@ mod tests {
     use std::fs;
 
     use image_cloud_base::config::secrets::{self, key_ring};
-    use image_cloud_base::id::{ClusterId, NodeId};
     use image_cloud_image::{
         DataKey, ImageAccessTerms, ImageError, ImageKeyWrap, ImageNonce, ImageSizeLimits, SealedImageHeader,
     };
+    use image_cloud_protocol::id::{ClusterId, NodeId};
 
     use super::*;
 

@@ -2,10 +2,10 @@
 
 use std::collections::VecDeque;
 
-use image_cloud_base::id::{NodeId, Term};
-use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
-use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::time;
+use image_cloud_protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_protocol::id::{NodeId, Term};
+use image_cloud_protocol::status::NodeState;
 use parking_lot::Mutex;
 
 /// Number of events retained. Clients detect evicted events by a gap in the sequence numbers.

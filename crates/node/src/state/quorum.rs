@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
 use image_cloud_base::time;
 use image_cloud_core::membership;
+use image_cloud_protocol::id::NodeId;
 
 use super::shared::SharedNodeState;
 use crate::raft::RaftNode;

@@ -11,15 +11,16 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use image_cloud_base::id::{MemberId, NodeId, Term};
-use image_cloud_base::protocol::election::{ElectionDetails, ElectionResult};
-use image_cloud_base::protocol::event::NodeEventKind;
-use image_cloud_base::protocol::heartbeat_acks::HeartbeatAcks;
-use image_cloud_base::protocol::load::CandidateLoadParts;
-use image_cloud_base::protocol::membership::MemberAddresses;
-use image_cloud_base::protocol::reported_settings::ReportedSettings;
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeHealthWarning, NodeResources, NodeState};
-use image_cloud_base::time::{self, MonotonicTime};
+use image_cloud_base::time;
+use image_cloud_protocol::election::{ElectionDetails, ElectionResult};
+use image_cloud_protocol::event::NodeEventKind;
+use image_cloud_protocol::heartbeat_acks::HeartbeatAcks;
+use image_cloud_protocol::id::{MemberId, NodeId, Term};
+use image_cloud_protocol::load::CandidateLoadParts;
+use image_cloud_protocol::membership::MemberAddresses;
+use image_cloud_protocol::reported_settings::ReportedSettings;
+use image_cloud_protocol::status::{ElectedCoordinator, NodeHealthWarning, NodeResources, NodeState};
+use image_cloud_protocol::time::MonotonicTime;
 use parking_lot::Mutex;
 use tokio::sync::{SetOnce, watch};
 
@@ -69,7 +70,7 @@ pub(crate) struct SharedNodeState {
     pub(crate) is_syncing: AtomicBool,
     /// Set once this node knows that the log has reached [`ClusterVersion::OLDEST`]. It accepts no write before that.
     ///
-    /// [`ClusterVersion::OLDEST`]: image_cloud_base::protocol::cluster_version::ClusterVersion::OLDEST
+    /// [`ClusterVersion::OLDEST`]: image_cloud_protocol::cluster_version::ClusterVersion::OLDEST
     pub(crate) write_gate: SetOnce<()>,
     auth_failure_logged_at: Mutex<Option<MonotonicTime>>,
     /// The breakdown of each candidate's load, for the latest elections that this node won.

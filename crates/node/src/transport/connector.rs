@@ -10,13 +10,14 @@ use std::sync::{Arc, Once, OnceLock};
 use std::time::Duration;
 
 use image_cloud_base::config::max_supported_version;
-use image_cloud_base::id::{Incarnation, LogPosition, MemberId, NodeId, Term};
-use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::membership::HandshakeNodeStatus;
-use image_cloud_base::protocol::peer_frame::{HandshakeRejection, PeerTrafficClass, VersionMismatchError};
-use image_cloud_base::protocol::status::StaleData;
-use image_cloud_base::time::{self, MonotonicTime};
+use image_cloud_base::time;
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::id::{Incarnation, LogPosition, MemberId, NodeId, Term};
+use image_cloud_protocol::membership::HandshakeNodeStatus;
+use image_cloud_protocol::peer_frame::{HandshakeRejection, PeerTrafficClass, VersionMismatchError};
+use image_cloud_protocol::status::StaleData;
+use image_cloud_protocol::time::MonotonicTime;
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 

@@ -10,17 +10,18 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use image_cloud_base::id::{Incarnation, LogPosition, MemberId, NodeId, Term};
 use image_cloud_base::platform::net;
-use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::membership::HandshakeNodeStatus;
-use image_cloud_base::protocol::peer_frame::{
-    self, HandshakeRejection, MAX_HANDSHAKE_BYTES, PeerHandshakeRequest, PeerHandshakeResponse, PeerTrafficClass,
-    VersionMismatchError,
-};
 use image_cloud_base::time;
 use image_cloud_core::failure_detector::PortProbeOutcome;
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::id::{Incarnation, LogPosition, MemberId, NodeId, Term};
+use image_cloud_protocol::membership::HandshakeNodeStatus;
+use image_cloud_protocol::peer_frame;
+use image_cloud_protocol::peer_frame::{
+    HandshakeRejection, MAX_HANDSHAKE_BYTES, PeerHandshakeRequest, PeerHandshakeResponse, PeerTrafficClass,
+    VersionMismatchError,
+};
 use thiserror::Error;
 use tokio::io::{ReadHalf, WriteHalf};
 use tokio::net::TcpStream;

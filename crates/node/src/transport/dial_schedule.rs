@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use image_cloud_base::time::{self, MonotonicTime};
+use image_cloud_base::time;
+use image_cloud_protocol::time::MonotonicTime;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 /// Maximum number of concurrent handshakes for eager connections. In a cluster of three, none has to wait.

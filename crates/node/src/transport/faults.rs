@@ -40,11 +40,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::codec::MAX_MESSAGE_BYTES;
-use image_cloud_base::protocol::network_faults::{InvalidLinkFaultError, NetworkLinkFault};
-use image_cloud_base::time::{self, MonotonicTime};
+use image_cloud_base::time;
 use image_cloud_core::network_faults::{LinkFaultTable, MessageDirection, MessageFaultVerdict};
+use image_cloud_protocol::codec::MAX_MESSAGE_BYTES;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::network_faults::{InvalidLinkFaultError, NetworkLinkFault};
+use image_cloud_protocol::time::MonotonicTime;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::transport::failure_gate::FailureGate;

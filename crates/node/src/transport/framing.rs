@@ -5,10 +5,12 @@
 use std::io;
 use std::time::Duration;
 
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::codec::{self, CodecError, MAX_MESSAGE_BYTES};
-use image_cloud_base::protocol::peer_frame::{self, PREAMBLE_BYTES, UnknownProtocolError, VersionMismatchError};
-use image_cloud_base::time::{self, MonotonicTime};
+use image_cloud_base::time;
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::codec::{CodecError, MAX_MESSAGE_BYTES};
+use image_cloud_protocol::peer_frame::{PREAMBLE_BYTES, UnknownProtocolError, VersionMismatchError};
+use image_cloud_protocol::time::MonotonicTime;
+use image_cloud_protocol::{codec, peer_frame};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;

@@ -6,10 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use image_cloud_base::id::{MemberId, NodeId};
-use image_cloud_base::protocol::membership::MemberAddresses;
-use image_cloud_base::protocol::peer_frame::HandshakeRejection;
-use image_cloud_base::protocol::status::StaleData;
+use image_cloud_protocol::id::{MemberId, NodeId};
+use image_cloud_protocol::membership::MemberAddresses;
+use image_cloud_protocol::peer_frame::HandshakeRejection;
+use image_cloud_protocol::status::StaleData;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -121,7 +121,7 @@ impl PeerRegistry {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::{LogPosition, Term};
+    use image_cloud_protocol::id::{LogPosition, Term};
 
     use super::*;
 

@@ -8,8 +8,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use image_cloud_base::protocol::codec::MAX_MESSAGE_BYTES;
-use image_cloud_base::protocol::peer_frame::PeerWireFrame;
+use image_cloud_protocol::codec::MAX_MESSAGE_BYTES;
+use image_cloud_protocol::peer_frame::PeerWireFrame;
 use tokio::sync::watch;
 
 use crate::transport::connector::PeerConnector;

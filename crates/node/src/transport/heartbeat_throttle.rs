@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::time::MonotonicTime;
 
 /// Heartbeat interval while the node is muted. Heartbeats must not stop entirely, or two nodes that muted themselves
 /// after losing contact would never reconnect. One second is enough for the other nodes to elect a leader.

@@ -12,7 +12,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use if_addrs::IfOperStatus;
 use image_cloud_base::platform::net::{DefaultRoute, INTERNET_ADDRESS, default_route, route_source};
-use image_cloud_base::protocol::pasted_code::MAX_NODES;
+use image_cloud_protocol::pasted_code::MAX_NODES;
 
 /// How the names of Wi-Fi and Ethernet interfaces start.
 const PHYSICAL_NAME_PREFIXES: [&str; 3] = ["wl", "en", "eth"];

@@ -26,21 +26,23 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use image_cloud_base::config::max_supported_version;
-use image_cloud_base::id::{MemberId, NodeId};
-use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::codec::MAX_MESSAGE_BYTES;
-use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
-use image_cloud_base::protocol::membership::{HandshakeNodeStatus, MemberAddresses};
-use image_cloud_base::protocol::peer_frame::{
-    self, HandshakeRejection, MAX_HANDSHAKE_BYTES, OpaqueBytes, PeerHandshakeRequest, PeerHandshakeResponse,
-    PeerHeartbeat, PeerTrafficClass, PeerWireFrame, VersionMismatchError,
-};
-use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
-use image_cloud_base::time::{self, MonotonicTime};
+use image_cloud_base::time;
 use image_cloud_core::membership::Membership;
 use image_cloud_core::membership::connection_policy::{AckedLogPositions, AdmissionContext, should_disconnect};
 use image_cloud_core::pause_detector::Arrival;
+use image_cloud_protocol::blobs::{BlobRequest, BlobResponse};
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::codec::MAX_MESSAGE_BYTES;
+use image_cloud_protocol::election::{ElectionMessage, Heartbeat};
+use image_cloud_protocol::id::{MemberId, NodeId};
+use image_cloud_protocol::membership::{HandshakeNodeStatus, MemberAddresses};
+use image_cloud_protocol::peer_frame;
+use image_cloud_protocol::peer_frame::{
+    HandshakeRejection, MAX_HANDSHAKE_BYTES, OpaqueBytes, PeerHandshakeRequest, PeerHandshakeResponse, PeerHeartbeat,
+    PeerTrafficClass, PeerWireFrame, VersionMismatchError,
+};
+use image_cloud_protocol::state_sync::{StateSync, StateSyncResponse};
+use image_cloud_protocol::time::MonotonicTime;
 use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::io::{ReadHalf, WriteHalf};

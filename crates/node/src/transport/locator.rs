@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{join, select_ok};
-use image_cloud_base::id::MemberId;
-use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::protocol::peer_frame::{HandshakeRejection, PeerTrafficClass};
 use image_cloud_base::task::spawn_blocking;
 use image_cloud_base::time::now;
 use image_cloud_base::timer::sleep_until;
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::id::MemberId;
+use image_cloud_protocol::peer_frame::{HandshakeRejection, PeerTrafficClass};
 
 use super::connector::{PeerDialContext, PeerEndpoint};
 use super::dial::{DialError, DialTarget, DialTimeouts};
@@ -133,7 +133,7 @@ fn is_removed_or_stale(member: MemberId, error: &DialError) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::LogPosition;
+    use image_cloud_protocol::id::LogPosition;
 
     use super::*;
 

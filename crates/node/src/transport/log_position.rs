@@ -4,9 +4,9 @@
 use std::fmt::Debug;
 
 use futures::future::BoxFuture;
-use image_cloud_base::id::{LogPosition, Term};
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_core::membership::connection_policy::AckedLogPositions;
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::id::{LogPosition, Term};
 
 /// Provides the handshake with log positions from the local Raft instance. [`confirmed`](LogPositionSource::confirmed)
 /// and [`end`](LogPositionSource::end) wait until Raft has started, so no handshake completes before then.

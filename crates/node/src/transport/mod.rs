@@ -55,25 +55,25 @@ pub use self::routes::{PeerIncarnationKey, PeerRoutes};
 pub use self::rpc::RpcError;
 pub use self::tls::NodeTlsConfig;
 
-use image_cloud_base::id::{Incarnation, MemberId, NodeId};
-use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
-use image_cloud_base::protocol::heartbeat_acks::HeartbeatAcks;
-use image_cloud_base::protocol::load::LoadReport;
-use image_cloud_base::protocol::membership::{HandshakeNodeStatus, MemberAddresses};
-use image_cloud_base::protocol::peer_frame::{
-    HandshakeRejection, HeartbeatFrame, OpaqueBytes, PeerTrafficClass, PeerWireFrame, RaftConnectionKind,
-};
-use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
-use image_cloud_base::protocol::status::StaleData;
 use image_cloud_base::task::spawn;
 use image_cloud_base::time;
 use image_cloud_core::failure_detector::PortProbeOutcome;
 use image_cloud_core::heartbeat_filter::{HeartbeatPlan, HeartbeatRate};
 use image_cloud_core::membership::Membership;
 use image_cloud_core::network_faults::MessageFaultVerdict;
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::blobs::{BlobRequest, BlobResponse};
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::election::{ElectionMessage, Heartbeat};
+use image_cloud_protocol::heartbeat_acks::HeartbeatAcks;
+use image_cloud_protocol::id::{Incarnation, MemberId, NodeId};
+use image_cloud_protocol::load::LoadReport;
+use image_cloud_protocol::membership::{HandshakeNodeStatus, MemberAddresses};
+use image_cloud_protocol::peer_frame::{
+    HandshakeRejection, HeartbeatFrame, OpaqueBytes, PeerTrafficClass, PeerWireFrame, RaftConnectionKind,
+};
+use image_cloud_protocol::state_sync::{StateSync, StateSyncResponse};
+use image_cloud_protocol::status::StaleData;
 
 use self::connector::{PeerConnector, PeerDialContext, PeerEndpoint};
 use self::dial::{DialTarget, DialTimeouts};

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use image_cloud_base::platform::net;
-use image_cloud_base::protocol::address::HostAndPort;
+use image_cloud_protocol::address::HostAndPort;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 

@@ -7,9 +7,9 @@
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::id::NodeId;
 use image_cloud_base::time::now_with_sleep;
 use image_cloud_core::pause_detector::PauseDetector;
+use image_cloud_protocol::id::NodeId;
 use parking_lot::Mutex;
 
 /// One detector per authenticated peer, which all of its connections feed.

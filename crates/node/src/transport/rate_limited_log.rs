@@ -6,8 +6,9 @@ use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::time::{self, MonotonicTime};
+use image_cloud_base::time;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::time::MonotonicTime;
 use parking_lot::Mutex;
 
 /// How long repeats of a warning are suppressed. The next warning reports the suppressed count.

@@ -4,8 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use image_cloud_base::id::{Incarnation, MemberId, NodeId};
 use image_cloud_core::membership::Membership;
+use image_cloud_protocol::id::{Incarnation, MemberId, NodeId};
 
 /// Identifies the connections to one peer. It has no incarnation until the first membership exists.
 pub type PeerIncarnationKey = (NodeId, Option<Incarnation>);
@@ -57,7 +57,7 @@ impl PeerRoutes {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::protocol::membership::MemberAddresses;
+    use image_cloud_protocol::membership::MemberAddresses;
 
     use super::*;
 

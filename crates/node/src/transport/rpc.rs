@@ -9,9 +9,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use image_cloud_base::protocol::codec::{CodecError, MAX_MESSAGE_BYTES};
-use image_cloud_base::protocol::peer_frame::{PeerWireFrame, max_transfer_time};
 use image_cloud_core::pause_detector::Arrival;
+use image_cloud_protocol::codec::{CodecError, MAX_MESSAGE_BYTES};
+use image_cloud_protocol::peer_frame::{PeerWireFrame, max_transfer_time};
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot};
 

@@ -4,15 +4,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use image_cloud_base::id::{Incarnation, LogPosition, MemberId, NodeId};
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::codec::MAX_MESSAGE_BYTES;
-use image_cloud_base::protocol::election::{ElectionMessage, ElectionRoundId};
-use image_cloud_base::protocol::membership::{HandshakeNodeStatus, MemberAddresses};
-use image_cloud_base::protocol::peer_frame::{
-    self, MAX_HANDSHAKE_BYTES, PeerHandshakeRequest, PeerHandshakeResponse, PeerTrafficClass, RaftConnectionKind,
-};
 use image_cloud_core::failure_detector::PortProbeOutcome;
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::codec::MAX_MESSAGE_BYTES;
+use image_cloud_protocol::election::{ElectionMessage, ElectionRoundId};
+use image_cloud_protocol::id::{Incarnation, LogPosition, MemberId, NodeId};
+use image_cloud_protocol::membership::{HandshakeNodeStatus, MemberAddresses};
+use image_cloud_protocol::peer_frame;
+use image_cloud_protocol::peer_frame::{
+    MAX_HANDSHAKE_BYTES, PeerHandshakeRequest, PeerHandshakeResponse, PeerTrafficClass, RaftConnectionKind,
+};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 

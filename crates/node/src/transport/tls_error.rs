@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::io;
 
-use image_cloud_base::id::NodeId;
+use image_cloud_protocol::id::NodeId;
 use rustls::{AlertDescription, CertificateError, InvalidMessage, OtherError};
 use thiserror::Error;
 

@@ -8,9 +8,10 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::time::{self, MonotonicTime};
+use image_cloud_base::time;
 use image_cloud_core::failure_detector::PortProbeOutcome;
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::time::MonotonicTime;
 use tokio::sync::watch;
 
 use crate::transport::dial::probe;

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use bytes::Bytes;
-use image_cloud_base::protocol::ledger::KvOperation;
+use image_cloud_protocol::ledger::KvOperation;
 
 use super::infer_writes::InferredWriteConstraints;
 use super::reference_store::ReferenceKvStore;

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, HashSet};
 
 use bytes::Bytes;
-use image_cloud_base::protocol::ledger::KvOperation;
+use image_cloud_protocol::ledger::KvOperation;
 
 use super::reference_store::ReferenceKvStore;
 use super::{KvRequest, KvResponsePayload, LinearizabilityError, NEVER, RecordedKvCall, VersionedValue};
@@ -227,7 +227,7 @@ fn entries_without_revisions(entries: &[(Bytes, VersionedValue)]) -> KvStoreCont
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::protocol::ledger_error::LedgerError;
+    use image_cloud_protocol::ledger_error::LedgerError;
 
     use super::*;
 

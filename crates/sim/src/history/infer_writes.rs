@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use image_cloud_base::protocol::ledger::KvOperation;
+use image_cloud_protocol::ledger::KvOperation;
 
 use super::reference_store::ReferenceKvStore;
 use super::{KvRequest, KvResponse, KvResponsePayload, RecordedKvCall, VersionedValue};

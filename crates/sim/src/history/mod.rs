@@ -11,7 +11,7 @@ pub mod reference_store;
 use std::fmt;
 
 use bytes::Bytes;
-use image_cloud_base::protocol::ledger::{KvOperation, KvOperationResult, LedgerError};
+use image_cloud_protocol::ledger::{KvOperation, KvOperationResult, LedgerError};
 
 /// The end time of a call that got no response.
 pub const NEVER: u64 = u64::MAX;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use image_cloud_base::protocol::ledger::{KvOperation, KvOperationResult, KvPrecondition, LedgerError};
+use image_cloud_protocol::ledger::{KvOperation, KvOperationResult, KvPrecondition, LedgerError};
 
 use super::{KvRequest, KvResponsePayload, VersionedValue};
 

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::time::MonotonicTime;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;

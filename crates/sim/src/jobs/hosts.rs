@@ -5,14 +5,14 @@
 
 use std::time::Duration;
 
-use image_cloud_base::completion_time::JobSize;
-use image_cloud_base::id::{NodeId, Term};
-use image_cloud_base::protocol::job::{EncryptionRequest, EncryptionResponse};
-use image_cloud_base::protocol::placement::PlacementHints;
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
-use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::job_placement::{JobPlacementInput, JobPlacementSettings, NodeLoadReport, NodeLoadTable};
+use image_cloud_load::completion_time::JobSize;
 use image_cloud_node::jobs::LoadSample;
+use image_cloud_protocol::id::{NodeId, Term};
+use image_cloud_protocol::job::{EncryptionRequest, EncryptionResponse};
+use image_cloud_protocol::placement::PlacementHints;
+use image_cloud_protocol::status::{ElectedCoordinator, NodeState};
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::node::JobNode;
 

@@ -18,10 +18,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use image_cloud_base::id::{NodeId, RequestId};
-use image_cloud_base::protocol::job::{EncryptionRequest, ImageJobKind};
-use image_cloud_base::protocol::placement::PlacementHints;
-use image_cloud_base::time::MonotonicTime;
 use image_cloud_client::api::client_core::{
     AnnouncedJob, Announcement, Attempt, CallId, CallKind, CallOutcome, CallSpec, ClientCore, ClientEffect,
     ClientInput, ExchangeId, NodeUrl, Probe, Progress, ResponseHead, RetryRules,
@@ -29,6 +25,10 @@ use image_cloud_client::api::client_core::{
 use image_cloud_client::jobs::PlacementPolicy;
 use image_cloud_client::{ClientSettings, JobPlacementSource, NodeAddress, NodeRequestError};
 use image_cloud_core::job_scheduler::Ticket;
+use image_cloud_protocol::id::{NodeId, RequestId};
+use image_cloud_protocol::job::{EncryptionRequest, ImageJobKind};
+use image_cloud_protocol::placement::PlacementHints;
+use image_cloud_protocol::time::MonotonicTime;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 

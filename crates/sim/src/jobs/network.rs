@@ -9,8 +9,8 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use image_cloud_base::time::MonotonicTime;
 use image_cloud_client::api::client_core::{ExchangeId, RECORD_BYTES};
+use image_cloud_protocol::time::MonotonicTime;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 

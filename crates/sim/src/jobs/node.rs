@@ -6,13 +6,13 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::problem_details::ProblemDetails;
-use image_cloud_base::time::MonotonicTime;
 use image_cloud_client::api::client_core::ExchangeId;
 use image_cloud_core::job_admission::JobAdmissionSettings;
 use image_cloud_core::job_scheduler::Ticket;
 use image_cloud_node::jobs::queue_state::JobQueueState;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::problem_details::ProblemDetails;
+use image_cloud_protocol::time::MonotonicTime;
 
 /// The size of each response in the queue's cache for repeated requests.
 const CACHED_RESPONSE_BYTES: u64 = 1;

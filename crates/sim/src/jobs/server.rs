@@ -5,14 +5,14 @@
 
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::load::JobWork;
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
-use image_cloud_base::protocol::upload_progress::{UploadReport, UploadTimeLimits};
 use image_cloud_client::NodeRequestError;
 use image_cloud_client::api::client_core::{ClientInput, ExchangeId, Progress, ResponseHead};
 use image_cloud_core::job_scheduler::JobTerms;
 use image_cloud_node::jobs::queue_state::AdmissionOutcome;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::load::JobWork;
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::upload_progress::{UploadReport, UploadTimeLimits};
 
 use super::hosts::Hosts;
 use super::network::{DOWN, Delivery, UP};

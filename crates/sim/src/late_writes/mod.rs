@@ -18,9 +18,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use image_cloud_base::protocol::ledger::KvOperation;
 use image_cloud_client::api::client_core::RetryWindow;
 use image_cloud_core::ledger::Ledger;
+use image_cloud_protocol::ledger::KvOperation;
 use openraft::AsyncRuntime;
 use rand::RngExt;
 

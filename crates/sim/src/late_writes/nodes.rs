@@ -11,14 +11,14 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use image_cloud_base::id::{MemberId, NodeId};
-use image_cloud_base::protocol::ledger::{KvOperation, LedgerCommandResult, LedgerWriteCommand};
-use image_cloud_base::protocol::peer_frame::RaftConnectionKind;
 use image_cloud_core::pause_detector::{Arrival, OBSERVATION_INTERVAL, PauseDetector};
 use image_cloud_node::raft::forward_to_leader::{self, ForwardingHost, handle_forwarded_write};
 use image_cloud_node::raft::handle::{REQUEST_TIMEOUT, RaftGroup};
 use image_cloud_node::raft::{ProposeError, RaftTransport, TransportError};
 use image_cloud_node::services::hold_backoff::HoldBackoff;
+use image_cloud_protocol::id::{MemberId, NodeId};
+use image_cloud_protocol::ledger::{KvOperation, LedgerCommandResult, LedgerWriteCommand};
+use image_cloud_protocol::peer_frame::RaftConnectionKind;
 use openraft::AsyncRuntime;
 use rand::RngExt;
 

@@ -7,7 +7,7 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use futures::future::{Either, select};
-use image_cloud_base::time::{ClockReading, MonotonicTime};
+use image_cloud_protocol::time::{ClockReading, MonotonicTime};
 use openraft::AsyncRuntime;
 
 use crate::runtime::{SimRuntime, now};

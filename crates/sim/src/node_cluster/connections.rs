@@ -4,10 +4,10 @@
 //! slots, which stand for computers. A node gets a new incarnation, and so becomes a different member, whenever its
 //! disk is replaced.
 
-use image_cloud_base::id::{LogPosition, MemberId, Term};
-use image_cloud_base::protocol::peer_frame::{HandshakeRejection, PeerHandshakeRequest, PeerTrafficClass};
 use image_cloud_core::election::ElectionInput;
 use image_cloud_core::membership::connection_policy::{AckedLogPositions, AdmissionContext};
+use image_cloud_protocol::id::{LogPosition, MemberId, Term};
+use image_cloud_protocol::peer_frame::{HandshakeRejection, PeerHandshakeRequest, PeerTrafficClass};
 
 use super::SimCluster;
 use crate::raft_cluster::{SimMessageBody, index_of};

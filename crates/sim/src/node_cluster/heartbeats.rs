@@ -6,12 +6,11 @@
 
 use std::time::Duration;
 
-use image_cloud_base::protocol::peer_frame::PeerHeartbeat;
-use image_cloud_base::protocol::peer_frame::PeerTrafficClass;
 use image_cloud_core::heartbeat_filter::{HeartbeatFilter, HeartbeatRate};
 use image_cloud_node::actor::executor;
 use image_cloud_node::actor::node_core::NodeCoreEvent;
 use image_cloud_node::actor::outgoing_heartbeat::{HeartbeatInputs, OutgoingHeartbeat, next_heartbeat};
+use image_cloud_protocol::peer_frame::{PeerHeartbeat, PeerTrafficClass};
 use openraft::AsyncRuntime;
 
 use super::{HEARTBEAT_INTERVAL, SimCluster, now};

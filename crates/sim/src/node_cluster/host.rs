@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use crate::runtime::SimRuntime;
 use futures::future::BoxFuture;
-use image_cloud_base::id::{MemberId, NodeId};
-use image_cloud_base::protocol::election::ElectionMessage;
-use image_cloud_base::protocol::membership::MemberAddresses;
-use image_cloud_base::protocol::peer_frame::PeerTrafficClass;
-use image_cloud_base::protocol::state_sync::{StateSync, StateSyncResponse};
 use image_cloud_core::failure_detector::PortProbeOutcome;
 use image_cloud_node::actor::executor::NodeHost;
 use image_cloud_node::actor::node_core::{NodeCore, NodeCoreEvent};
 use image_cloud_node::raft::handle::RaftGroup;
+use image_cloud_protocol::election::ElectionMessage;
+use image_cloud_protocol::id::{MemberId, NodeId};
+use image_cloud_protocol::membership::MemberAddresses;
+use image_cloud_protocol::peer_frame::PeerTrafficClass;
+use image_cloud_protocol::state_sync::{StateSync, StateSyncResponse};
 use openraft::AsyncRuntime;
 
 use super::{SimCluster, now};

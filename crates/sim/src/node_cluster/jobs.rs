@@ -6,12 +6,12 @@
 
 use std::time::Duration;
 
-use image_cloud_base::id::{NodeLoad, RequestId};
-use image_cloud_base::protocol::job::{EncryptionRequest, EncryptionResponse, ImageJobKind};
-use image_cloud_base::protocol::placement::PlacementHints;
-use image_cloud_base::protocol::status::NodeState;
-use image_cloud_base::time::MonotonicTime;
 use image_cloud_node::jobs::LoadSample;
+use image_cloud_protocol::id::{NodeLoad, RequestId};
+use image_cloud_protocol::job::{EncryptionRequest, EncryptionResponse, ImageJobKind};
+use image_cloud_protocol::placement::PlacementHints;
+use image_cloud_protocol::status::NodeState;
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::{SimCluster, SimNode, now};
 use crate::invariants::{InvariantViolation, RaftInvariant};

@@ -6,11 +6,11 @@
 use std::time::Duration;
 
 use crate::runtime::SimRuntime;
-use image_cloud_base::protocol::membership::{HandshakeNodeStatus, MembershipChangeKind};
 use image_cloud_core::election::ElectionInput;
 use image_cloud_core::membership::ValidatedMembershipChange;
 use image_cloud_node::raft::proposals::ProposalClocks;
 use image_cloud_node::services::member_changes::{self, ABSTAIN_WINDOW, ChangeError};
+use image_cloud_protocol::membership::{HandshakeNodeStatus, MembershipChangeKind};
 use openraft::AsyncRuntime;
 
 use super::{SimCluster, now};

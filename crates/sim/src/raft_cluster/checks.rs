@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::runtime::SimRuntime;
-use image_cloud_base::id::{MemberId, RequestId};
 use image_cloud_node::raft::state_machine::AppliedState;
 use image_cloud_node::raft::types::{Entry, Payload, RaftCommand, log_position};
+use image_cloud_protocol::id::{MemberId, RequestId};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{AsyncRuntime, ServerState};
 

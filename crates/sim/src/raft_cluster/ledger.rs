@@ -5,15 +5,15 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::ledger::{LedgerCommandResult, LedgerWriteCommand};
-use image_cloud_base::protocol::user::UnixMillis;
-use image_cloud_base::time::{ClockReading, MonotonicTime};
 use image_cloud_core::pause_detector::PauseDetector;
 use image_cloud_node::raft::forward_to_leader::{self, ForwardingHost, has_other_leader};
 use image_cloud_node::raft::proposals::{ProposalClocks, ProposalQueue};
 use image_cloud_node::raft::types::log_position;
 use image_cloud_node::raft::{ProposeError, RaftConfig};
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::ledger::{LedgerCommandResult, LedgerWriteCommand};
+use image_cloud_protocol::time::{ClockReading, MonotonicTime};
+use image_cloud_protocol::user::UnixMillis;
 use openraft::async_runtime::watch::WatchReceiver;
 use rand::RngExt;
 

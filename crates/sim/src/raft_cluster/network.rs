@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use crate::runtime::SimRuntime;
 use futures::future::BoxFuture;
-use image_cloud_base::id::MemberId;
-use image_cloud_base::protocol::election::{ElectionMessage, Heartbeat};
-use image_cloud_base::protocol::peer_frame::RaftConnectionKind;
-use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::failure_detector::PortProbeOutcome;
 use image_cloud_node::raft::forward_to_leader::{ForwardingHost, handle_forwarded_write};
 use image_cloud_node::raft::{RaftTransport, TransportError};
+use image_cloud_protocol::election::{ElectionMessage, Heartbeat};
+use image_cloud_protocol::id::MemberId;
+use image_cloud_protocol::peer_frame::RaftConnectionKind;
+use image_cloud_protocol::time::MonotonicTime;
 use openraft::AsyncRuntime;
 use rand::RngExt;
 

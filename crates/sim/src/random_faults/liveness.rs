@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use crate::runtime::SimRuntime;
 use futures::FutureExt;
-use image_cloud_base::id::MemberId;
-use image_cloud_base::protocol::membership::majority as quorum_size;
-use image_cloud_base::protocol::status::NodeState;
+use image_cloud_protocol::id::MemberId;
+use image_cloud_protocol::membership::majority as quorum_size;
+use image_cloud_protocol::status::NodeState;
 use openraft::AsyncRuntime;
 use rand::RngExt;
 use rand::seq::SliceRandom;

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use image_cloud_base::protocol::status::NodeState;
+use image_cloud_protocol::status::NodeState;
 use rand::RngExt;
 use rand::seq::SliceRandom;
 

@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
 use image_cloud_core::pause_detector::MIN_PAUSE;
 use image_cloud_node::raft::handle::REQUEST_TIMEOUT;
+use image_cloud_protocol::cluster_version::ClusterVersion;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;

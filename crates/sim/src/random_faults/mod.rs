@@ -13,10 +13,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::runtime::SimRuntime;
-use image_cloud_base::protocol::status::NodeState;
-use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::election::ElectionEffect;
 use image_cloud_node::actor::node_core::{NodeCore, NodeCoreEffect};
+use image_cloud_protocol::status::NodeState;
+use image_cloud_protocol::time::MonotonicTime;
 use openraft::AsyncRuntime;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};

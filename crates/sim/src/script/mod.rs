@@ -9,14 +9,14 @@ use std::time::Duration;
 use crate::runtime::SimRuntime;
 use image_cloud_base::cli::variants;
 use image_cloud_base::config::ElectionStrategyName;
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::election::CampaignKind;
-use image_cloud_base::protocol::message_summary::{describe_leadership, describe_log};
-use image_cloud_base::protocol::status::NodeState;
 use image_cloud_core::election::{ElectionRule, ElectionStrategy};
 use image_cloud_core::failure_injection::FailureInjectorInput;
 use image_cloud_node::actor::node_core::NodeCore;
 use image_cloud_node::raft::RaftCommand;
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::election::CampaignKind;
+use image_cloud_protocol::message_summary::{describe_leadership, describe_log};
+use image_cloud_protocol::status::NodeState;
 use openraft::AsyncRuntime;
 
 use self::trace::{Trace, describe_election};

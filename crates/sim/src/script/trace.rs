@@ -6,13 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::election::{CampaignKind, ElectionResult};
-use image_cloud_base::protocol::message_summary::{
-    Endpoint, MessageSummary, describe_catch_up, describe_leadership, describe_log, describe_ranking,
-};
-use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::election::ElectionEffect;
 use image_cloud_core::failure_detector::FailureDetectorEffect;
 use image_cloud_core::node_lifecycle::NodeRecoveryEffect;
@@ -21,6 +14,13 @@ use image_cloud_node::raft::messages::{
     RaftRequestEnvelope, RaftRpcRequest, RaftRpcResponse, RequestVoteRequest, RequestVoteResponse,
 };
 use image_cloud_node::raft::types::log_position;
+use image_cloud_protocol::codec;
+use image_cloud_protocol::election::{CampaignKind, ElectionResult};
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::message_summary::{
+    Endpoint, MessageSummary, describe_catch_up, describe_leadership, describe_log, describe_ranking,
+};
+use image_cloud_protocol::time::MonotonicTime;
 
 use crate::raft_cluster::{NetworkModel, SimMessage, SimMessageBody};
 use crate::runtime::now;

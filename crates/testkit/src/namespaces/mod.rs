@@ -15,9 +15,9 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
 use image_cloud_base::config::secrets::{AdminToken, read_certificates};
-use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_base::time::now;
 use image_cloud_client::{ClientCredentials, ClientSettings, Cluster};
+use image_cloud_protocol::status::ElectedCoordinator;
 use serde_json::Value;
 
 use crate::ld_preload::compiler;

@@ -11,12 +11,13 @@ use std::ops::Range;
 use std::time::Duration;
 
 use futures::future::join_all;
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::job::route;
-use image_cloud_base::protocol::membership::{self, MemberList};
-use image_cloud_base::protocol::network_faults::NetworkLinkFault;
-use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
 use image_cloud_base::time::now;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::job::route;
+use image_cloud_protocol::membership;
+use image_cloud_protocol::membership::MemberList;
+use image_cloud_protocol::network_faults::NetworkLinkFault;
+use image_cloud_protocol::state_sync::SimulateFailureRequest;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};

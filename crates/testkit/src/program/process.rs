@@ -6,7 +6,8 @@ use std::process::{Child, ExitStatus, Output};
 use std::thread;
 use std::time::Duration;
 
-use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::time::now;
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::capture::Capture;
 use crate::signals::{Signal, send_signal};

@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use comfy_table::Table;
 use image_cloud_base::diagnostic;
-use image_cloud_base::id::{NodeId, RequestId};
-use image_cloud_base::protocol::kv::{
-    DEFAULT_MAX_VALUE_BYTES, KvAtomicBatch, KvBatchOperation, KvItem, KvWriteResponse, MAX_VALUE_BYTES, text_or_base64,
-};
-use image_cloud_base::protocol::ledger::KvOperationResult;
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::terminal::one_line;
-use image_cloud_base::units::parse::{integer_parser, parse_duration};
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::{Cluster, ReadConsistency};
+use image_cloud_protocol::id::{NodeId, RequestId};
+use image_cloud_protocol::kv::{
+    DEFAULT_MAX_VALUE_BYTES, KvAtomicBatch, KvBatchOperation, KvItem, KvWriteResponse, MAX_VALUE_BYTES, text_or_base64,
+};
+use image_cloud_protocol::ledger::KvOperationResult;
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::units::parse::{integer_parser, parse_duration};
+use image_cloud_protocol::user::UnixMillis;
 use serde::Serialize;
 
 use crate::support::cluster_selection::{ClusterConnectionArguments, QUERY_TIMEOUT};
@@ -248,7 +248,7 @@ pub async fn get(arguments: KvGetArguments, target: &ClusterConnectionArguments)
         return print_bytes(&value.bytes);
     }
     if read.output == OutputFormat::Json {
-        let entry = image_cloud_base::protocol::ledger::VersionedKeyValue {
+        let entry = image_cloud_protocol::ledger::VersionedKeyValue {
             key: key.into(),
             value: value.bytes,
             create_revision: value.create_revision,

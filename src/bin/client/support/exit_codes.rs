@@ -10,14 +10,13 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use image_cloud_base::cli::{ShellSyntax, format_error};
-use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::problem_details::ProblemDetails;
 use image_cloud_base::terminal::{StandardStream, escape_for};
 use image_cloud_base::{diagnostic, exit_code};
 use image_cloud_client::ClientError;
-use image_cloud_client::api::CHECK_ADVICE;
-use image_cloud_client::api::describe_command_error;
+use image_cloud_client::api::{CHECK_ADVICE, describe_command_error};
 use image_cloud_client::sharing::output_file::OutputWriteError;
+use image_cloud_protocol::id::RequestId;
+use image_cloud_protocol::problem_details::ProblemDetails;
 use serde_json::json;
 
 use crate::support::output_format::OutputFormat;
@@ -280,8 +279,8 @@ fn exit_for_io(error: &io::Error) -> CliExitCode {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::protocol::problem_details::ProblemCode;
     use image_cloud_client::NodeRequestError;
+    use image_cloud_protocol::problem_details::ProblemCode;
 
     use super::*;
 

@@ -5,7 +5,7 @@
 
 use std::cell::{Cell, OnceCell};
 
-use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_protocol::problem_details::ProblemCode;
 
 use crate::support::exit_codes::CommandError;
 

@@ -7,10 +7,10 @@ use serde_json::Value;
 pub use super::output_format::OutputFormat;
 
 use image_cloud_base::output::{StdoutError, write_result};
-use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::terminal::{StandardStream, escape_for, escape_line_for, one_line, terminal_width};
 use image_cloud_base::time;
-use image_cloud_base::units::format;
+use image_cloud_protocol::units::format;
+use image_cloud_protocol::user::UnixMillis;
 
 use crate::support::exit_codes::{CliExitCode, CommandError};
 

@@ -3,9 +3,9 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use image_cloud_base::units::format::{format_rate, format_size};
 use image_cloud_client::observe::ClusterOverview;
 use image_cloud_client::{Cluster, LinkStatus, NodeStatusResult};
+use image_cloud_protocol::units::format::{format_rate, format_size};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use tokio::time::{sleep, timeout};
 

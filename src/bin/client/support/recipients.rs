@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use image_cloud_base::cli::ShellSyntax;
-use image_cloud_base::protocol::sharing_api::parse_rights;
+use image_cloud_protocol::sharing_api::parse_rights;
 
 use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::report::warn;

@@ -1,7 +1,7 @@
 //! Says in plain words why a job took several attempts. JSON output has the error codes instead.
 
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::units::format::{format_list, pluralize};
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::units::format::{format_list, pluralize};
 
 /// Summarizes the error codes of a job's unsuccessful attempts, naming each cause once.
 /// Returns `None` if there were none.

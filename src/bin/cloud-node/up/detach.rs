@@ -9,14 +9,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use image_cloud_base::cli::{format_multiline_error, print_warning};
-use image_cloud_base::diagnostic;
-use image_cloud_base::exit_code;
-use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::process::Daemon;
 use image_cloud_base::terminal::one_line;
 use image_cloud_base::time::now;
+use image_cloud_base::{diagnostic, exit_code};
 use image_cloud_client::node_runner::control_socket::RunnerControlRequest;
 use image_cloud_client::node_runner::{CombinedNodeLog, NodeRunnerError, SelectedCluster};
+use image_cloud_protocol::id::NodeId;
 
 use super::runner::{build_runner_when_clock_is_set, log_error, log_path, open_log};
 use super::{StartNodesArguments, finish_background_start};

@@ -11,14 +11,13 @@ use std::net::IpAddr;
 use clap::value_parser;
 use image_cloud_base::cli::{print_error, print_warning};
 use image_cloud_base::config::data_lock::DataLock;
-use image_cloud_base::diagnostic;
-use image_cloud_base::exit_code;
-use image_cloud_base::id::NodeId;
 use image_cloud_base::terminal::one_line;
+use image_cloud_base::{diagnostic, exit_code};
 use image_cloud_client::node_runner::control_socket::RunnerControlRequest;
 use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster, discard_unused_config, select_with_size};
 use image_cloud_client::selection::record_start;
 use image_cloud_node::daemon::lan_addresses;
+use image_cloud_protocol::id::NodeId;
 use tokio::runtime;
 
 use self::detach::detach;

@@ -12,7 +12,6 @@ use image_cloud_base::cli::{format_error, split_hints};
 use image_cloud_base::config::env::NODE_ID;
 use image_cloud_base::config::secrets::{NodeCertificateError, SecretsError};
 use image_cloud_base::exit_code;
-use image_cloud_base::id::NodeId;
 use image_cloud_base::output::QueuedStderr;
 use image_cloud_base::platform::process::leave_terminal;
 use image_cloud_base::signals::ShutdownSignalListener;
@@ -22,11 +21,11 @@ use image_cloud_client::node_runner::{
     CombinedNodeLog, NodeRunner, NodeRunnerConfig, NodeRunnerError, RotatingLogFile, SelectedCluster,
 };
 use image_cloud_client::selection::record_start;
+use image_cloud_protocol::id::NodeId;
 use tokio::sync::mpsc::channel;
 
 use super::StartNodesArguments;
-use crate::lan;
-use crate::link_address;
+use crate::{lan, link_address};
 
 /// The number of progress lines that can be queued while nodes start or stop.
 const PROGRESS_CAPACITY: usize = 64;

@@ -6,12 +6,13 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use image_cloud_protocol::id::{KeyId, NodeId};
+
 use super::certificate_authority::{CertificateAuthority, CertificateValidity};
 use super::cluster_key::{self, CLUSTER_KEY_FILE};
 use super::files::{self, SecretDirectory};
 use super::{ADMIN_TOKEN_FILE, AdminToken, CA_CERT_FILE, SecretsError, key_ring, now_s};
 use crate::config::ConfiguredNode;
-use crate::id::{KeyId, NodeId};
 
 const OPERATOR_DIR: &str = "operator";
 

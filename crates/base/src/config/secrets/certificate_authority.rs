@@ -7,6 +7,8 @@
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::id::NodeId;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, SanType,
@@ -16,8 +18,6 @@ use time::OffsetDateTime;
 use super::files::{self, SecretDirectory};
 use super::node_certificate::{self, SECS_PER_DAY, cluster_name_from_ca, node_name};
 use super::{CA_CERT_FILE, CA_KEY_FILE, NodeCertificateError, SecretsError};
-use crate::id::NodeId;
-use crate::protocol::address::HostAndPort;
 
 /// Lifetime of a node certificate, in years.
 pub const NODE_VALIDITY_YEARS: u64 = 5;

@@ -4,10 +4,10 @@ use std::fmt;
 use std::path::Path;
 
 use data_encoding::HEXLOWER_PERMISSIVE;
+use image_cloud_protocol::id::KeyId;
 
 use super::SecretsError;
 use super::files::{self, SecretDirectory};
-use crate::id::KeyId;
 
 /// File name of the cluster key.
 pub const CLUSTER_KEY_FILE: &str = "cluster.key";

@@ -9,13 +9,13 @@ use argon2::{Algorithm, Argon2, Params, Version};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use image_cloud_protocol::id::{ClusterId, UserId};
 use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 use unicode_normalization::UnicodeNormalization;
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
 use super::{SecretsError, random_bytes};
-use crate::id::{ClusterId, UserId};
 
 /// Length of a user's secret, in bytes.
 pub const SECRET_BYTES: usize = 64;

@@ -25,13 +25,13 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 use std::{fs, io};
 
+use image_cloud_protocol::id::KeyId;
 use serde::{Deserialize, Serialize};
 
 pub use self::draft::KeyRingDraft;
 use super::cluster_key::{self, CLUSTER_KEY_FILE, ClusterKeyBytes};
 use super::files::{self, SecretDirectory};
 use super::{SecretsError, read_cluster_key};
-use crate::id::KeyId;
 use crate::time::unix_millis;
 
 /// Name of the file that records old and retired keys.

@@ -29,6 +29,8 @@ pub mod shared_files;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::id::{KeyId, NodeId};
 use thiserror::Error;
 
 pub use admin_token::{ADMIN_TOKEN_FILE, AdminToken};
@@ -44,10 +46,8 @@ pub use node_certificate::{
 
 use self::permission_hint::permission_hint;
 use crate::config::decode_text_file::TextEncodingError;
-use crate::id::{KeyId, NodeId};
 use crate::platform::fs::describe_mode;
 use crate::platform::process;
-use crate::protocol::address::HostAndPort;
 use crate::time::unix_millis;
 
 /// Disables core dumps, because process memory contains keys. Logs a warning on failure.

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use image_cloud_protocol::id::NodeId;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, TrustAnchor, UnixTime};
 use thiserror::Error;
@@ -13,7 +14,6 @@ use super::files::{self, SecretDirectory, io_error};
 use super::{CA_CERT_FILE, SecretsError};
 use crate::config::bounded_file::{MAX_TEXT_FILE_BYTES, read_bounded};
 use crate::config::decode_text_file;
-use crate::id::NodeId;
 
 pub(super) const SECS_PER_DAY: u64 = 24 * 60 * 60;
 

@@ -1,9 +1,10 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use image_cloud_base::id::{ClusterId, LogPosition};
-use image_cloud_base::protocol::backup::{self, RecordCounts};
-use image_cloud_base::protocol::backup_archive::encode_blob_ref;
-use image_cloud_base::protocol::blobs::FileHash;
+use image_cloud_protocol::backup;
+use image_cloud_protocol::backup::RecordCounts;
+use image_cloud_protocol::backup_archive::encode_blob_ref;
+use image_cloud_protocol::blobs::FileHash;
+use image_cloud_protocol::id::{ClusterId, LogPosition};
 
 use super::*;
 use crate::api::test_fixtures::{connect, rejection, response, start_node};

@@ -11,11 +11,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::job::{EncryptionResponse, JobAnnouncementBatch};
-use image_cloud_base::protocol::placement::{NodeReport, PlacementHints};
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::job::{EncryptionResponse, JobAnnouncementBatch};
+use image_cloud_protocol::placement::{NodeReport, PlacementHints};
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::call::{Call, Round};
 use super::contact::Health;

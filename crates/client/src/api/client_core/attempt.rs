@@ -34,8 +34,8 @@
 
 use std::time::Duration;
 
-use image_cloud_base::completion_time::JobSize;
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_load::completion_time::JobSize;
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::contact::Health;
 use super::estimates::seconds;

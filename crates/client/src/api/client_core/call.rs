@@ -8,10 +8,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use image_cloud_base::completion_time::JobSize;
-use image_cloud_base::protocol::job::EncryptionResponse;
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_load::completion_time::JobSize;
+use image_cloud_protocol::job::EncryptionResponse;
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::time::MonotonicTime;
 use rand::RngExt;
 
 use super::ClientCore;

@@ -5,8 +5,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use image_cloud_base::protocol::load::JobWork;
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::load::JobWork;
+use image_cloud_protocol::time::MonotonicTime;
 
 /// The verdict on a node, from best to worst.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

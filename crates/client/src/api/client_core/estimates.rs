@@ -1,5 +1,5 @@
 //! Predicts when each node would complete a job, with the model that the coordinator uses too
-//! ([`image_cloud_base::completion_time`]). A client knows its own open jobs and its links exactly. Each node's reports
+//! ([`image_cloud_load::completion_time`]). A client knows its own open jobs and its links exactly. Each node's reports
 //! add its speed and the jobs of other clients.
 //!
 //! A node that seems slow gets no jobs, so its measurements would never improve. It therefore gets an occasional
@@ -10,11 +10,11 @@ mod tests;
 
 use std::time::Duration;
 
-use image_cloud_base::completion_time::{Candidate, CompletionModel, JobSize, Prediction};
-use image_cloud_base::id::NodeLoad;
-use image_cloud_base::protocol::load::{JobWork, WorkReport};
-use image_cloud_base::protocol::placement::{LinkEstimate, NodeHint};
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_load::completion_time::{Candidate, CompletionModel, JobSize, Prediction};
+use image_cloud_protocol::id::NodeLoad;
+use image_cloud_protocol::load::{JobWork, WorkReport};
+use image_cloud_protocol::placement::{LinkEstimate, NodeHint};
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::budget::CALLS_PER_ATTEMPT;
 use super::contact::Health;

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::ClientCore;
 use super::announcer::Purpose;

@@ -16,8 +16,8 @@
 
 use std::time::Duration;
 
-use image_cloud_base::protocol::load::JobWork;
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::load::JobWork;
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::contact::{CompletedProbe, Health, JobFailure, Silence};
 use super::link::HANDSHAKE_ROUND_TRIPS;

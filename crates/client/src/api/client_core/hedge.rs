@@ -37,9 +37,9 @@
 
 use std::time::Duration;
 
-use image_cloud_base::completion_time::{JobSize, Prediction};
-use image_cloud_base::protocol::load::JobWork;
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_load::completion_time::{JobSize, Prediction};
+use image_cloud_protocol::load::JobWork;
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::ClientCore;
 use super::attempt::{OpenAttempt, Remaining, Status, TIMING_NOISE};

@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use image_cloud_base::protocol::placement::LinkEstimate;
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::placement::LinkEstimate;
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::samples::{Sample, Samples, seconds_per_unit};
 use super::turns::Turns;

@@ -1,8 +1,8 @@
 //! What a client has measured about its link to the nodes, for progress bars, batches and error messages.
 
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::time::MonotonicTime;
-use image_cloud_base::units::format::{format_duration, format_rate, format_size};
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::time::MonotonicTime;
+use image_cloud_protocol::units::format::{format_duration, format_rate, format_size};
 
 use super::ClientCore;
 use super::messages::ExchangeId;
@@ -123,8 +123,8 @@ fn describe_progress(transfer: &Transfer, status: &LinkStatus) -> String {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::protocol::placement::NodeReport;
-    use image_cloud_base::protocol::upload_progress::{UploadReport, UploadTimeLimits};
+    use image_cloud_protocol::placement::NodeReport;
+    use image_cloud_protocol::upload_progress::{UploadReport, UploadTimeLimits};
 
     use super::*;
     use crate::api::ClientSettings;

@@ -8,11 +8,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::job::{EncryptionRequest, EncryptionResponse};
-use image_cloud_base::protocol::placement::{NodeReport, PlacementHints};
-use image_cloud_base::protocol::upload_progress::UploadReport;
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::job::{EncryptionRequest, EncryptionResponse};
+use image_cloud_protocol::placement::{NodeReport, PlacementHints};
+use image_cloud_protocol::time::MonotonicTime;
+use image_cloud_protocol::upload_progress::UploadReport;
 
 use super::contact::Health;
 use super::nodes::NodeUrl;

@@ -50,10 +50,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::load::JobWork;
-use image_cloud_base::protocol::upload_progress::UploadReport;
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::load::JobWork;
+use image_cloud_protocol::time::MonotonicTime;
+use image_cloud_protocol::upload_progress::UploadReport;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 

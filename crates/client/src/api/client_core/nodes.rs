@@ -5,13 +5,13 @@ use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::load_formula;
-use image_cloud_base::protocol::job::EncryptionResponse;
-use image_cloud_base::protocol::load::JobWork;
-use image_cloud_base::protocol::placement::NodeReport;
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_load::load_formula;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::job::EncryptionResponse;
+use image_cloud_protocol::load::JobWork;
+use image_cloud_protocol::placement::NodeReport;
+use image_cloud_protocol::status::{ElectedCoordinator, NodeState};
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::contact::Contact;
 use super::link::Link;
@@ -192,7 +192,7 @@ impl IndexMut<NodeIndex> for NodeTable {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::{RequestId, Term};
+    use image_cloud_protocol::id::{RequestId, Term};
 
     use super::*;
 

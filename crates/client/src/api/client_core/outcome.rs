@@ -4,10 +4,10 @@
 //! attempt beside an open one. A *trial* is a copy of a finished job that measures a slow node again. Hedges and trials
 //! spend the retry *budget*, which successful calls refill.
 
-use image_cloud_base::completion_time::JobSize;
-use image_cloud_base::protocol::load::JobWork;
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_load::completion_time::JobSize;
+use image_cloud_protocol::load::JobWork;
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::attempt::OpenAttempt;
 use super::call::{Call, Failure};
@@ -266,8 +266,8 @@ fn was_cancelled(call: &Call, log_index: usize, winner_index: Option<usize>) -> 
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::{NodeId, RequestId};
-    use image_cloud_base::protocol::job::{EncryptionRequest, ImageJobKind};
+    use image_cloud_protocol::id::{NodeId, RequestId};
+    use image_cloud_protocol::job::{EncryptionRequest, ImageJobKind};
 
     use super::*;
     use crate::api::ClientSettings;

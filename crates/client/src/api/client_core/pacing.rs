@@ -14,7 +14,7 @@
 
 use std::time::Duration;
 
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::ClientCore;
 use super::call::Call;
@@ -55,8 +55,8 @@ impl ClientCore {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::RequestId;
-    use image_cloud_base::protocol::job::{EncryptionRequest, ImageJobKind};
+    use image_cloud_protocol::id::RequestId;
+    use image_cloud_protocol::job::{EncryptionRequest, ImageJobKind};
 
     use super::*;
     use crate::api::client_core::{AnnouncedJob, CallKind, CallSpec, Health, RetryRules};

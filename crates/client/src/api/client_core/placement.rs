@@ -7,9 +7,9 @@
 //! Only a *balanced* job, one that is placed by load, is announced. Other calls take their nodes in a fixed order.
 //! This is the only file of the client core that distinguishes the placement policies.
 
-use image_cloud_base::completion_time::{JobSize, Prediction};
-use image_cloud_base::protocol::status::NodeState;
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_load::completion_time::{JobSize, Prediction};
+use image_cloud_protocol::status::NodeState;
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::ClientCore;
 use super::call::{AwaitedCoordinator, Call, Round};

@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use image_cloud_base::time::ClockReading;
+use image_cloud_protocol::time::ClockReading;
 
 /// How long a write may be sent again: half of the minute for which the ledger remembers its ID. The other half lets
 /// the last attempt reach the ledger, despite network delays, the nodes' request timeout of 5 s, and pauses of under

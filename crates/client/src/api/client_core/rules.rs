@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_protocol::problem_details::ProblemCode;
 
 use super::nodes::NodeUrl;
 use crate::api::error::NodeRequestError;

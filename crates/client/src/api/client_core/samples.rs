@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::time::MonotonicTime;
 
 /// Measurements of at most this age describe the present. Nodes average their speed over the same time.
 const AVERAGING_WINDOW: Duration = Duration::from_secs(1);

@@ -17,8 +17,8 @@ mod transfer;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use image_cloud_base::protocol::upload_progress::{MAX_QUERIED_UPLOADS, UploadReport};
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::time::MonotonicTime;
+use image_cloud_protocol::upload_progress::{MAX_QUERIED_UPLOADS, UploadReport};
 
 use self::transfer::Continuity;
 pub(super) use self::transfer::{Phase, Transfer};

@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use image_cloud_base::protocol::load::JobWork;
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::load::JobWork;
+use image_cloud_protocol::time::MonotonicTime;
 
 /// A turn ends by itself, so a job that is canceled needs to release nothing.
 #[derive(Debug, Default)]

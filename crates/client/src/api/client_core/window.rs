@@ -26,8 +26,8 @@ mod tests;
 
 use std::time::Duration;
 
-use image_cloud_base::protocol::placement::LinkEstimate;
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::placement::LinkEstimate;
+use image_cloud_protocol::time::MonotonicTime;
 
 pub(super) use self::direction::Mark;
 use self::direction::{Direction, MIN_GAIN};

@@ -3,11 +3,11 @@
 
 use std::sync::Arc;
 
-use image_cloud_base::protocol::job::{EncryptionResponse, JobAnnouncementBatch, route};
-use image_cloud_base::protocol::message_summary::{Endpoint, MessageSummary};
-use image_cloud_base::protocol::placement::{NodeReport, PlacementHints};
-use image_cloud_base::protocol::upload_progress::{UPLOAD_ID, UPLOAD_REPORT};
-use image_cloud_base::protocol::user::BodyHash;
+use image_cloud_protocol::job::{EncryptionResponse, JobAnnouncementBatch, route};
+use image_cloud_protocol::message_summary::{Endpoint, MessageSummary};
+use image_cloud_protocol::placement::{NodeReport, PlacementHints};
+use image_cloud_protocol::upload_progress::{UPLOAD_ID, UPLOAD_REPORT};
+use image_cloud_protocol::user::BodyHash;
 use reqwest::RequestBuilder;
 use reqwest::header::HeaderMap;
 

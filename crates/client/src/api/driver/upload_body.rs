@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
-use image_cloud_base::protocol::upload_progress::UPLOAD_ID;
-use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::time::now;
+use image_cloud_protocol::time::MonotonicTime;
+use image_cloud_protocol::upload_progress::UPLOAD_ID;
 use reqwest::RequestBuilder;
 
 use super::Driver;

@@ -1,5 +1,5 @@
-use image_cloud_base::protocol::kv::KvItem;
-use image_cloud_base::protocol::problem_details::ProblemDetails;
+use image_cloud_protocol::kv::KvItem;
+use image_cloud_protocol::problem_details::ProblemDetails;
 
 use super::*;
 use crate::api::test_fixtures::{connect, json_response, rejection, response, start_node};

@@ -3,8 +3,8 @@
 //! A call fails with the error of one attempt, such as `no_quorum`, which says that this attempt was not applied. If
 //! another attempt of a write may have been applied, the caller must get `outcome_unknown` instead.
 
-use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_protocol::id::RequestId;
+use image_cloud_protocol::problem_details::ProblemCode;
 
 use super::is_unsafe_redirect;
 use crate::api::error::{ClientError, NodeRequestError, describe_unknown_outcome};

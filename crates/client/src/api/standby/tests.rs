@@ -1,6 +1,6 @@
-use image_cloud_base::id::Incarnation;
-use image_cloud_base::protocol::membership::{MemberList, MemberStatus};
-use image_cloud_base::protocol::network_faults::NetworkLinkFault;
+use image_cloud_protocol::id::Incarnation;
+use image_cloud_protocol::membership::{MemberList, MemberStatus};
+use image_cloud_protocol::network_faults::NetworkLinkFault;
 
 use super::*;
 use crate::api::test_fixtures::{connect, json_response, start_node};

@@ -5,10 +5,10 @@ use std::net::Ipv4Addr;
 
 use image_cloud_base::config::HttpTlsMode;
 use image_cloud_base::config::secrets::{CA_CERT_FILE, read_certificates};
-use image_cloud_base::id::{Incarnation, MemberId};
-use image_cloud_base::protocol::invitation::CertificateFingerprint;
-use image_cloud_base::protocol::membership::{MemberRole, PEER_PORT_OFFSET};
-use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_protocol::id::{Incarnation, MemberId};
+use image_cloud_protocol::invitation::CertificateFingerprint;
+use image_cloud_protocol::membership::{MemberRole, PEER_PORT_OFFSET};
+use image_cloud_protocol::user::UnixMillis;
 use tempfile::TempDir;
 
 use super::*;

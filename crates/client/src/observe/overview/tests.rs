@@ -1,4 +1,4 @@
-use image_cloud_base::protocol::status::ResourceWarningKind;
+use image_cloud_protocol::status::ResourceWarningKind;
 
 use super::*;
 use crate::observe::test_fixtures::{overview_of, peer, status};

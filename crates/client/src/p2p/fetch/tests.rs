@@ -1,10 +1,10 @@
 use std::fs;
 
-use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::blobs::{BlobRef, FileHash, OfferBlob};
-use image_cloud_base::protocol::inbox::{InboxItem, InboxItemKind, InboxItemState};
-use image_cloud_base::protocol::user::{UnixMillis, User, UserPublicKeys};
 use image_cloud_base::time::format_local;
+use image_cloud_protocol::blobs::{BlobRef, FileHash, OfferBlob};
+use image_cloud_protocol::id::{ImageId, UserId};
+use image_cloud_protocol::inbox::{InboxItem, InboxItemKind, InboxItemState};
+use image_cloud_protocol::user::{UnixMillis, User, UserPublicKeys};
 
 use super::*;
 use crate::sharing::DecryptedInboxItem;

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::user::User;
 use image_cloud_image::seal::sanitize_name;
+use image_cloud_protocol::id::{ImageId, UserId};
+use image_cloud_protocol::user::User;
 
 use crate::keystore::CatalogEntry;
 use crate::sharing::ShareError;

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeSet;
 
-use image_cloud_base::id::{ImageId, UserId};
 use image_cloud_base::terminal::one_line;
 use image_cloud_base::time::format_local;
-use image_cloud_base::units::format::{format_list, pluralize};
 use image_cloud_image::ImageSizeLimits;
+use image_cloud_protocol::id::{ImageId, UserId};
+use image_cloud_protocol::units::format::{format_list, pluralize};
 
 use super::context::AlbumContext;
 use crate::sharing::album_record::AlbumRecord;

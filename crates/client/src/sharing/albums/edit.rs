@@ -6,10 +6,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::rights::MAX_RIGHTS;
-use image_cloud_base::protocol::user::User;
 use image_cloud_image::{ImageSizeLimits, PreviewKind};
+use image_cloud_protocol::id::{ImageId, UserId};
+use image_cloud_protocol::rights::MAX_RIGHTS;
+use image_cloud_protocol::user::User;
 
 use super::context::AlbumContext;
 use super::selector::Removals;

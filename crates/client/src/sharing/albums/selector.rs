@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use image_cloud_base::id::ImageId;
+use image_cloud_protocol::id::ImageId;
 
 use super::AlbumEdit;
 use super::context::AlbumContext;

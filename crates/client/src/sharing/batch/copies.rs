@@ -8,8 +8,8 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 
 use futures::{StreamExt, stream};
-use image_cloud_base::id::ImageId;
 use image_cloud_image::ImageSizeLimits;
+use image_cloud_protocol::id::ImageId;
 
 use super::error::{BatchError, is_temporary};
 use super::plan::{Entry, EntryKind, PlannedImage, SkipReason};

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_protocol::problem_details::ProblemCode;
 use thiserror::Error;
 
 use crate::keystore::ViewLeaseError;

@@ -6,8 +6,8 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use image_cloud_base::id::ImageId;
 use image_cloud_image::{ImageSizeLimits, has_sealed_prefix};
+use image_cloud_protocol::id::ImageId;
 
 use super::error::BatchError;
 use crate::sharing::SealedImageFile;

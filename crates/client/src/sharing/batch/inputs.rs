@@ -11,8 +11,8 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use image_cloud_base::id::ImageId;
 use image_cloud_image::{ImageError, ImageSizeLimits};
+use image_cloud_protocol::id::ImageId;
 
 use super::error::BatchError;
 use super::files::{canonical, is_pipe, read_intact, read_sealed};

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use image_cloud_base::id::ImageId;
 use image_cloud_image::{ImageError, ImageSizeLimits};
+use image_cloud_protocol::id::ImageId;
 use parking_lot::Mutex;
 
 use super::error::BatchError;

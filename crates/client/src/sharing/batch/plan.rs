@@ -19,8 +19,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use image_cloud_base::id::ImageId;
 use image_cloud_image::ImageError;
+use image_cloud_protocol::id::ImageId;
 
 use super::error::BatchError;
 use crate::keystore::OriginalImageHash;

@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use image_cloud_base::config::secrets::SecretsError;
-use image_cloud_base::id::ImageId;
 use image_cloud_base::platform::fs::{FileId, file_id};
-use image_cloud_base::protocol::inbox::InboxItemKind;
 use image_cloud_image::{ImageFileFormat, ImageSizeLimits, has_sealed_prefix, may_be_reencoded};
+use image_cloud_protocol::id::ImageId;
+use image_cloud_protocol::inbox::InboxItemKind;
 
 use super::error::BatchError;
 use super::files::{is_pipe, list_folder, read_any_image, read_prefix, read_sealed, unreadable};
@@ -335,7 +335,7 @@ async fn owned_images(owner: &UserSession) -> Result<BTreeSet<ImageId>, ClientEr
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::ClusterId;
+    use image_cloud_protocol::id::ClusterId;
 
     use super::*;
 

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_protocol::user::UnixMillis;
 
 use super::entry::{Contents, Scope};
 use super::record::{PhotoId, Record};

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf, absolute};
 use std::time::Duration;
 
-use image_cloud_base::id::{ImageId, RequestId, UserId};
-use image_cloud_base::protocol::inbox::{InboxItem, InboxItemKind, InboxItemState, InboxRequest, InboxResponse};
-use image_cloud_base::protocol::sharing_api::ImageRightsActionResponse;
-use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_image::ImageSizeLimits;
+use image_cloud_protocol::id::{ImageId, RequestId, UserId};
+use image_cloud_protocol::inbox::{InboxItem, InboxItemKind, InboxItemState, InboxRequest, InboxResponse};
+use image_cloud_protocol::sharing_api::ImageRightsActionResponse;
+use image_cloud_protocol::user::UnixMillis;
 
 use super::entry::{Contents, Place, Scope};
 use super::observe::Detail;

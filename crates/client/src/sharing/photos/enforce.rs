@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt, TryStreamExt, stream};
-use image_cloud_base::id::UserId;
+use image_cloud_protocol::id::UserId;
 
 use super::Photos;
 use super::entry::Contents;

@@ -1,8 +1,8 @@
 //! The entries of the owner's log, which are a stored format. They refer to each other only by hashes and IDs, so the
 //! logs of two computers can be merged.
 
-use image_cloud_base::id::{ImageId, RequestId, UserId};
-use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_protocol::id::{ImageId, RequestId, UserId};
+use image_cloud_protocol::user::UnixMillis;
 use serde::{Deserialize, Serialize};
 
 use super::capture_time::CaptureTime;

@@ -4,9 +4,9 @@
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::identity::{HpkeBinding, open, seal};
-use image_cloud_base::protocol::blobs::BlobRef;
-use image_cloud_base::protocol::owner::{OwnerState, RecordPartBody, RecordWriteRequest};
-use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_protocol::blobs::BlobRef;
+use image_cloud_protocol::owner::{OwnerState, RecordPartBody, RecordWriteRequest};
+use image_cloud_protocol::problem_details::ProblemCode;
 
 use super::Photos;
 use super::history::{Exchange, Line, Merge, Part, Upload, parse_lines};

@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use image_cloud_base::config::secrets::SecretsError;
-use image_cloud_base::id::{ImageId, RequestId, UserId};
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::inbox::{InboxItem, InboxItemKind, InboxItemState};
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::rights::ImageRightsAction;
-use image_cloud_base::protocol::sharing_api::{ClusterIdentityResponse, ImageRightsActionResponse, OwnedImage};
-use image_cloud_base::protocol::user::{UnixMillis, User};
 use image_cloud_image::ImageSizeLimits;
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::id::{ImageId, RequestId, UserId};
+use image_cloud_protocol::inbox::{InboxItem, InboxItemKind, InboxItemState};
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::rights::ImageRightsAction;
+use image_cloud_protocol::sharing_api::{ClusterIdentityResponse, ImageRightsActionResponse, OwnedImage};
+use image_cloud_protocol::user::{UnixMillis, User};
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 

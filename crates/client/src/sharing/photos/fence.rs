@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::problem_details::ProblemCode;
+use image_cloud_protocol::id::{ImageId, UserId};
+use image_cloud_protocol::problem_details::ProblemCode;
 
 use super::Photos;
 use super::blocks::{Bar, Blocks};

@@ -15,9 +15,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use image_cloud_base::id::{ImageId, RequestId, UserKeyId};
-use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
-use image_cloud_base::protocol::owner::PART_OVERHEAD_BYTES;
+use image_cloud_protocol::blobs::{BlobRef, FileHash};
+use image_cloud_protocol::id::{ImageId, RequestId, UserKeyId};
+use image_cloud_protocol::owner::PART_OVERHEAD_BYTES;
 use serde::{Deserialize, Serialize};
 
 use super::entry::{Block, Contents, Entry, Scope};

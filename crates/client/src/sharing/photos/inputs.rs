@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf, absolute};
 
-use image_cloud_base::id::{ImageId, UserId};
+use image_cloud_protocol::id::{ImageId, UserId};
 
 use super::capture_time::{CaptureTime, capture_time};
 use super::entry::{Contents, Entry, Place};

@@ -9,8 +9,8 @@ use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
 use image_cloud_base::config::secrets::{SecretDirectory, SecretsError};
-use image_cloud_base::id::RequestId;
 use image_cloud_base::platform::fs::sync_file;
+use image_cloud_protocol::id::RequestId;
 use serde::{Deserialize, Serialize};
 
 use super::entry::{Contents, Entry};
@@ -216,7 +216,7 @@ impl PhotoLog {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::ImageId;
+    use image_cloud_protocol::id::ImageId;
 
     use super::*;
 

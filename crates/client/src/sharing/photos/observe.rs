@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt, stream};
-use image_cloud_base::id::ImageId;
-use image_cloud_base::protocol::sharing_api::OwnedImage;
+use image_cloud_protocol::id::ImageId;
+use image_cloud_protocol::sharing_api::OwnedImage;
 
 use super::Photos;
 use super::entry::Contents;

@@ -10,8 +10,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_protocol::id::{ImageId, UserId};
+use image_cloud_protocol::user::UnixMillis;
 use serde::Serialize;
 
 use super::blocks::Blocks;

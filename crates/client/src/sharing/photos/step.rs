@@ -1,9 +1,9 @@
 //! The steps of a plan. A step becomes effects only when its turn comes, from the latest balances. A command can stop
 //! between any two effects, and its repeat plans what is left.
 
-use image_cloud_base::id::{ImageId, RequestId, UserId};
-use image_cloud_base::protocol::rights::ImageRightsAction;
-use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_protocol::id::{ImageId, RequestId, UserId};
+use image_cloud_protocol::rights::ImageRightsAction;
+use image_cloud_protocol::user::UnixMillis;
 
 use super::blocks::Blocks;
 use super::entry::{Entry, Move};

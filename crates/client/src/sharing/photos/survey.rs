@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use futures::{StreamExt, TryStreamExt, stream};
-use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::rights::{ImageRightsAction, ViewBalance};
-use image_cloud_base::protocol::sharing_api::OwnedImage;
-use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_protocol::id::{ImageId, UserId};
+use image_cloud_protocol::rights::{ImageRightsAction, ViewBalance};
+use image_cloud_protocol::sharing_api::OwnedImage;
+use image_cloud_protocol::user::UnixMillis;
 use parking_lot::Mutex;
 
 use super::overview::{OwnedPhoto, describe_photos};

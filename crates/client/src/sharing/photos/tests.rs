@@ -9,9 +9,9 @@ mod relations;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::test_effort::quick_or_thorough;
+use image_cloud_protocol::id::{ImageId, UserId};
+use image_cloud_protocol::user::UnixMillis;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 use rand::{RngExt, SeedableRng};

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::rights::{ImageRightsAction, UnwrappedAccessTerms, ViewBalance};
-use image_cloud_base::protocol::sharing_api::OwnedImage;
-use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_protocol::id::{ImageId, UserId};
+use image_cloud_protocol::rights::{ImageRightsAction, UnwrappedAccessTerms, ViewBalance};
+use image_cloud_protocol::sharing_api::OwnedImage;
+use image_cloud_protocol::user::UnixMillis;
 
 use super::capture_time::CaptureTime;
 use super::entry::{Contents, Place, Scope};

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf, absolute};
 
 use bytes::Bytes;
-use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::rights::ViewBalance;
-use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::now;
 use image_cloud_image::{detect_corruption, remove_location};
+use image_cloud_protocol::id::{ImageId, UserId};
+use image_cloud_protocol::rights::ViewBalance;
+use image_cloud_protocol::user::UnixMillis;
 
 use super::{Execution, ImageSource, ShareError, ShareWarning, SharedImage, blocking};
 use crate::keystore::{CatalogEntry, CopyLocation};

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 
 use image_cloud_base::cli::ShellSyntax;
 use image_cloud_base::config::secrets::SecretsError;
-use image_cloud_base::protocol::rights::MAX_RIGHTS;
 use image_cloud_image::{ImageError, ImageFileFormat};
+use image_cloud_protocol::rights::MAX_RIGHTS;
 use thiserror::Error;
 
 use crate::api::ClientError;

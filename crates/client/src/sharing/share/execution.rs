@@ -9,24 +9,23 @@ use std::fs;
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::blobs::BlobRef;
-use image_cloud_base::protocol::inbox::InboxRequest;
-use image_cloud_base::protocol::user::User;
 use image_cloud_image::{ImageFileFormat, has_sealed_prefix, may_be_reencoded};
+use image_cloud_protocol::blobs::BlobRef;
+use image_cloud_protocol::id::{ImageId, UserId};
+use image_cloud_protocol::inbox::InboxRequest;
+use image_cloud_protocol::user::User;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
 use super::{ImageSource, ShareError, ShareFailure, ShareWarning, SharedImage, Sharer, blocking};
 use crate::sharing::album_record::AlbumRecord;
 use crate::sharing::output_file::OutputDestination;
-use crate::sharing::photos::Photos;
-use crate::sharing::photos::capture_time;
 use crate::sharing::photos::entry::{Contents, Place};
 use crate::sharing::photos::plan::{Delivery, Plan, Target};
 use crate::sharing::photos::record::Holding;
 use crate::sharing::photos::step::Step;
 use crate::sharing::photos::world::Input;
+use crate::sharing::photos::{Photos, capture_time};
 use crate::sharing::{SealedImageFile, SharingError};
 
 pub struct Execution<'a> {

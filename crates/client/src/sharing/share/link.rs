@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::rights::{MAX_VIEWS, ViewBalance};
-use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_protocol::id::{ImageId, UserId};
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::rights::{MAX_VIEWS, ViewBalance};
+use image_cloud_protocol::user::UnixMillis;
 use parking_lot::Mutex;
 
 use super::{Execution, LinkChange, LinkRecipient, ShareError, ShareWarning, SharedLink, Sharer, blocking};

@@ -17,8 +17,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use image_cloud_base::id::UserId;
-use image_cloud_base::protocol::user::User;
+use image_cloud_protocol::id::UserId;
+use image_cloud_protocol::user::User;
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 

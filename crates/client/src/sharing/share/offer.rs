@@ -2,8 +2,8 @@
 //! offer is a message in the recipient's inbox.
 
 use bytes::Bytes;
-use image_cloud_base::id::ImageId;
-use image_cloud_base::protocol::inbox::InboxRequest;
+use image_cloud_protocol::id::ImageId;
+use image_cloud_protocol::inbox::InboxRequest;
 
 use super::error::quote;
 use super::upload::Storage;

@@ -5,10 +5,10 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use image_cloud_base::id::ImageId;
-use image_cloud_base::protocol::user::{UnixMillis, User};
 use image_cloud_base::time::format_local;
-use image_cloud_base::units::format::pluralize;
+use image_cloud_protocol::id::ImageId;
+use image_cloud_protocol::units::format::pluralize;
+use image_cloud_protocol::user::{UnixMillis, User};
 
 use super::ShareError;
 use super::error::quote;

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use image_cloud_base::platform::fs::file_id;
-use image_cloud_base::protocol::job::SealedImageEncoding;
-use image_cloud_base::protocol::rights::MAX_VIEWS;
-use image_cloud_base::protocol::share_links::MAX_LINK_TTL_MS;
-use image_cloud_base::protocol::user::{MAX_SIGNATURE_SKEW_MS, UnixMillis};
-use image_cloud_base::units::parse::integer_parser;
 use image_cloud_image::seal::sanitize_name;
 use image_cloud_image::{ImageSizeLimits, PreviewKind, has_sealed_prefix};
+use image_cloud_protocol::job::SealedImageEncoding;
+use image_cloud_protocol::rights::MAX_VIEWS;
+use image_cloud_protocol::share_links::MAX_LINK_TTL_MS;
+use image_cloud_protocol::units::parse::integer_parser;
+use image_cloud_protocol::user::{MAX_SIGNATURE_SKEW_MS, UnixMillis};
 
 use super::{ShareError, blocking};
 use crate::sharing::batch::{file_name, read_first_bytes};

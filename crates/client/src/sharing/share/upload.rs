@@ -5,9 +5,9 @@
 
 use std::collections::BTreeSet;
 
-use image_cloud_base::protocol::blobs::BlobRef;
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::user::User;
+use image_cloud_protocol::blobs::BlobRef;
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::user::User;
 
 use super::{ClusterStorage, Execution, ShareWarning, SharedImage};
 use crate::sharing::inbox::PreparedBlob;

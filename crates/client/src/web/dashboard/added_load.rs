@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::load::AddedLoad;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::load::AddedLoad;
 use serde::Serialize;
 
 use crate::observe::ClusterOverview;

@@ -1,9 +1,9 @@
 //! Formats node events for the dashboard's timeline, and the candidates of the latest election.
 
-use image_cloud_base::protocol::election::{CandidateStatus, ElectionResult};
-use image_cloud_base::protocol::election_reasons::explain_rank;
-use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
-use image_cloud_base::units::format::pluralize;
+use image_cloud_protocol::election::{CandidateStatus, ElectionResult};
+use image_cloud_protocol::election_reasons::explain_rank;
+use image_cloud_protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_protocol::units::format::pluralize;
 use serde::Serialize;
 
 use crate::observe::describe_events::describe_event;
@@ -54,10 +54,10 @@ fn describe_candidate(election: &ElectionResult, candidate: &CandidateStatus) ->
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::{LogPosition, MemberId, NodeId, NodeLoad, Term};
-    use image_cloud_base::protocol::election::{ElectionCause, ProbeVerdict};
-    use image_cloud_base::protocol::network_faults::NetworkLinkFault;
-    use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
+    use image_cloud_protocol::election::{ElectionCause, ProbeVerdict};
+    use image_cloud_protocol::id::{LogPosition, MemberId, NodeId, NodeLoad, Term};
+    use image_cloud_protocol::network_faults::NetworkLinkFault;
+    use image_cloud_protocol::status::{ElectedCoordinator, NodeState};
 
     use super::*;
 

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
-use image_cloud_base::id::{NodeId, NodeLoad};
-use image_cloud_base::protocol::network_faults::NetworkLinkFault;
-use image_cloud_base::units::format::format_list;
+use image_cloud_protocol::id::{NodeId, NodeLoad};
+use image_cloud_protocol::network_faults::NetworkLinkFault;
+use image_cloud_protocol::units::format::format_list;
 use serde::{Deserialize, Serialize};
 
 use super::view_model::DashboardFrame;

@@ -6,13 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{self, BoxStream, StreamExt};
-use image_cloud_base::id::NodeId;
-use image_cloud_base::load_formula;
-use image_cloud_base::protocol::election::ElectionResult;
-use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus, RaftRole};
-use image_cloud_base::time::{MonotonicTime, now, unix_millis};
+use image_cloud_base::time::{now, unix_millis};
 use image_cloud_base::timer::Ticker;
+use image_cloud_load::load_formula;
+use image_cloud_protocol::election::ElectionResult;
+use image_cloud_protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::status::{ElectedCoordinator, NodeState, NodeStatus, RaftRole};
+use image_cloud_protocol::time::MonotonicTime;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 

@@ -6,11 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use image_cloud_base::id::{NodeId, Term};
-use image_cloud_base::protocol::election::ElectionResult;
-use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
-use image_cloud_base::protocol::network_faults::NetworkLinkFault;
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
+use image_cloud_protocol::election::ElectionResult;
+use image_cloud_protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_protocol::id::{NodeId, Term};
+use image_cloud_protocol::network_faults::NetworkLinkFault;
+use image_cloud_protocol::status::{ElectedCoordinator, NodeState};
 use serde::Deserialize;
 
 use super::event_text::timeline_event;
@@ -330,8 +330,8 @@ impl RecordedTimelineSample {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::Term;
-    use image_cloud_base::protocol::election::ElectionCause;
+    use image_cloud_protocol::election::ElectionCause;
+    use image_cloud_protocol::id::Term;
 
     use super::*;
 

@@ -7,8 +7,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::time::now;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::time::MonotonicTime;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::run_totals::RunTotals;

@@ -6,12 +6,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use image_cloud_base::id::{NodeId, NodeLoad, Term};
-use image_cloud_base::protocol::election::ElectionResult;
-use image_cloud_base::protocol::membership::majority;
-use image_cloud_base::protocol::network_faults;
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
-use image_cloud_base::units::format::pluralize;
+use image_cloud_protocol::election::ElectionResult;
+use image_cloud_protocol::id::{NodeId, NodeLoad, Term};
+use image_cloud_protocol::membership::majority;
+use image_cloud_protocol::network_faults;
+use image_cloud_protocol::status::{ElectedCoordinator, NodeState};
+use image_cloud_protocol::units::format::pluralize;
 use serde::Serialize;
 
 use super::added_load::AddedLoadDisplay;

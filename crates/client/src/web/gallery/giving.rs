@@ -8,10 +8,10 @@ use std::time::Duration;
 use actix_web::Error;
 use actix_web::error::ErrorBadRequest;
 use actix_web::web::{Data, Json, Query};
-use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::rights::MAX_VIEWS;
-use image_cloud_base::protocol::sharing_api::parse_rights;
 use image_cloud_image::PreviewKind;
+use image_cloud_protocol::id::{ImageId, UserId};
+use image_cloud_protocol::rights::MAX_VIEWS;
+use image_cloud_protocol::sharing_api::parse_rights;
 use serde::Deserialize;
 
 use super::owned_images::survey;

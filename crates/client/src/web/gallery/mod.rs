@@ -27,10 +27,10 @@ use std::time::UNIX_EPOCH;
 
 use actix_web::error::{Error, ErrorConflict, ErrorNotFound};
 use actix_web::web::{self, Data, Json, PayloadConfig, Query, ServiceConfig, get, post};
-use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::inbox::{InboxItemState, InboxRequest, InboxResponse};
-use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_image::ImageSizeLimits;
+use image_cloud_protocol::id::{ImageId, UserId};
+use image_cloud_protocol::inbox::{InboxItemState, InboxRequest, InboxResponse};
+use image_cloud_protocol::user::UnixMillis;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -281,7 +281,7 @@ fn display_name(path: &Path) -> String {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::ClusterId;
+    use image_cloud_protocol::id::ClusterId;
 
     use super::*;
     use crate::api::test_fixtures::{connect, identity_json, start_node};

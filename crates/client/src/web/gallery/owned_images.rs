@@ -7,9 +7,9 @@ use std::path::PathBuf;
 
 use actix_web::Error;
 use actix_web::web::{Data, Json, Query};
-use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::rights::ImageRightsAction;
-use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_protocol::id::{ImageId, UserId};
+use image_cloud_protocol::rights::ImageRightsAction;
+use image_cloud_protocol::user::UnixMillis;
 use serde::{Deserialize, Serialize};
 
 use super::wording::{UNNAMED_PHOTO, describe_warning, plain};

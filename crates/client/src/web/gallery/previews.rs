@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use actix_web::web::{self, Data, Json, Query};
-use image_cloud_base::id::ImageId;
-use image_cloud_base::protocol::inbox::InboxItemKind;
 use image_cloud_image::PreviewKind;
+use image_cloud_protocol::id::ImageId;
+use image_cloud_protocol::inbox::InboxItemKind;
 use serde::Deserialize;
 
 use super::{GalleryAppState, JsonResult, api_error};

@@ -3,8 +3,8 @@
 
 use actix_web::web::{Data, Json, Query};
 use bytes::Bytes;
-use image_cloud_base::id::ImageId;
 use image_cloud_image::{PreviewKind, has_sealed_prefix};
+use image_cloud_protocol::id::ImageId;
 use serde::{Deserialize, Serialize};
 
 use super::giving::parse_users;

@@ -1,7 +1,7 @@
 //! Gallery handlers that end access.
 
 use actix_web::web::{Data, Json, Query};
-use image_cloud_base::id::ImageId;
+use image_cloud_protocol::id::ImageId;
 use serde::Deserialize;
 
 use super::report::Report;

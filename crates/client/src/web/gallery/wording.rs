@@ -1,8 +1,8 @@
 //! Words errors and warnings for someone who has only the gallery. No message has a command, an option or an ID.
 
-use image_cloud_base::id::UserId;
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::units::format::pluralize;
+use image_cloud_protocol::id::UserId;
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::units::format::pluralize;
 
 use crate::sharing::{ShareError, ShareWarning, SharingError};
 
@@ -106,8 +106,8 @@ fn without_ids(text: &str) -> String {
 mod tests {
     use std::io;
 
-    use image_cloud_base::id::ImageId;
     use image_cloud_image::ImageFileFormat;
+    use image_cloud_protocol::id::ImageId;
 
     use super::*;
     use crate::api::ClientError;

@@ -2,7 +2,7 @@
 
 mod simulation;
 
-use image_cloud_base::protocol::blobs::{CHUNK_BYTES, MAX_BATCH_BLOBS};
+use image_cloud_protocol::blobs::{CHUNK_BYTES, MAX_BATCH_BLOBS};
 
 use super::repair::MAX_RUNNING_BATCHES;
 use super::*;

@@ -1,6 +1,6 @@
 //! Tests for check-quorum (E8): a coordinator that loses contact with a quorum mutes itself.
 
-use image_cloud_base::protocol::heartbeat_acks::{HeartbeatAcks, PeerAck};
+use image_cloud_protocol::heartbeat_acks::{HeartbeatAcks, PeerAck};
 
 use super::slow_disks::peer_sync;
 use super::*;

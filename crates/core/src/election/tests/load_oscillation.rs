@@ -2,8 +2,8 @@
 //! Leadership may move only after a large, sustained imbalance. Mutation tests disable individual rules to verify that
 //! the violation is detected.
 
-use image_cloud_base::load_formula::starvation_load;
 use image_cloud_base::test_effort::quick_or_thorough;
+use image_cloud_load::load_formula::starvation_load;
 
 use super::*;
 use crate::election::jitter::JitterRng;

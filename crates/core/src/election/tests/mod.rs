@@ -16,10 +16,10 @@ mod transfer_policy;
 
 use std::time::Duration;
 
-use image_cloud_base::id::{Incarnation, LogPosition};
-use image_cloud_base::protocol::election::{CampaignKind, ElectionResult, ProbeVerdict};
+use image_cloud_protocol::election::{CampaignKind, ElectionResult, ProbeVerdict};
+use image_cloud_protocol::id::{Incarnation, LogPosition};
 
-use image_cloud_base::protocol::election::ElectionCause;
+use image_cloud_protocol::election::ElectionCause;
 
 use super::*;
 

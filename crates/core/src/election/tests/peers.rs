@@ -1,7 +1,7 @@
 //! The figures that a node derives from its peers' heartbeats and logs.
 
-use image_cloud_base::protocol::heartbeat_acks::{HeartbeatAcks, PeerAck};
-use image_cloud_base::protocol::membership::MAX_CATCH_UP_LAG;
+use image_cloud_protocol::heartbeat_acks::{HeartbeatAcks, PeerAck};
+use image_cloud_protocol::membership::MAX_CATCH_UP_LAG;
 
 use super::*;
 use crate::election::transfer_policy::LogProgress;

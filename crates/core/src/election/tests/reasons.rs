@@ -1,6 +1,6 @@
 //! Checks the explanations of an election against the real ranking: without the stated reason, the order would differ.
 
-use image_cloud_base::protocol::election_reasons::{explain_rank, explain_win};
+use image_cloud_protocol::election_reasons::{explain_rank, explain_win};
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};

@@ -3,7 +3,7 @@
 //! The ledger caches the result of each write, so that a retry gets the same result. A result includes the write's log
 //! index (`commit`), the ledger's revision, and a hash of the request (the fingerprint, in the field `content`).
 
-use image_cloud_base::protocol::codec;
+use image_cloud_protocol::codec;
 
 use super::{CachedCommandOutcome, CachedWriteResult, DedupId, RequestFingerprint};
 

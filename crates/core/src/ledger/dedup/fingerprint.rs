@@ -5,11 +5,11 @@
 //!
 //! In protocol names, a *letter* is an inbox item, and a *link* is a share link.
 
-use image_cloud_base::protocol::inbox::InboxAction;
-use image_cloud_base::protocol::ledger::{KvOperation, KvPrecondition, LedgerRequest};
-use image_cloud_base::protocol::owner::OwnerAction;
-use image_cloud_base::protocol::share_links::ShareLinkAction;
-use image_cloud_base::protocol::user::UserAccountCommand;
+use image_cloud_protocol::inbox::InboxAction;
+use image_cloud_protocol::ledger::{KvOperation, KvPrecondition, LedgerRequest};
+use image_cloud_protocol::owner::OwnerAction;
+use image_cloud_protocol::share_links::ShareLinkAction;
+use image_cloud_protocol::user::UserAccountCommand;
 
 /// A hash of a request's contents: the first 8 bytes of its BLAKE3-256. It detects mistakes, not attacks: a client that
 /// finds a collision gets the first request's result for the second.

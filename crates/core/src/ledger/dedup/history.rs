@@ -14,8 +14,9 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::sync::Arc;
 
-use image_cloud_base::protocol::codec::{self, CodecError};
-use image_cloud_base::protocol::ledger::{LedgerCommandResult, LedgerWriteCommand};
+use image_cloud_protocol::codec;
+use image_cloud_protocol::codec::CodecError;
+use image_cloud_protocol::ledger::{LedgerCommandResult, LedgerWriteCommand};
 use serde::de::{Error, SeqAccess, Visitor};
 use serde::ser::SerializeSeq;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};

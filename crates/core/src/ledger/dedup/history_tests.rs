@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use image_cloud_base::id::{RequestId, UserId};
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::ledger::{
+use image_cloud_base::test_effort::quick_or_thorough;
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::codec;
+use image_cloud_protocol::id::{RequestId, UserId};
+use image_cloud_protocol::ledger::{
     CommandCaller, KvOperation, LedgerCommandResult, LedgerError, LedgerTime, LedgerWriteCommand,
 };
-use image_cloud_base::protocol::user::UnixMillis;
-use image_cloud_base::test_effort::quick_or_thorough;
+use image_cloud_protocol::user::UnixMillis;
 use rand::prelude::*;
 
 use super::history::{MAX_SEGMENT_WRITES, MIN_WRITES, RESULT_BUDGET_BYTES};

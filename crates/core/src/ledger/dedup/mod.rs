@@ -21,14 +21,14 @@ mod tests;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use image_cloud_base::id::RequestId;
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::inbox::InboxOutcome;
-use image_cloud_base::protocol::ledger::{
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::id::RequestId;
+use image_cloud_protocol::inbox::InboxOutcome;
+use image_cloud_protocol::ledger::{
     CommandCaller, KvOperationResult, LedgerCommandOutput, LedgerCommandRejection, LedgerCommandResult, LedgerTime,
 };
-use image_cloud_base::protocol::rights::ImageRightsOutcome;
-use image_cloud_base::protocol::user::MAX_SIGNATURE_SKEW_MS;
+use image_cloud_protocol::rights::ImageRightsOutcome;
+use image_cloud_protocol::user::MAX_SIGNATURE_SKEW_MS;
 use serde::{Deserialize, Serialize};
 
 use self::bloom_filter::RequestIdHash;

@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 
-use image_cloud_base::protocol::codec;
+use image_cloud_protocol::codec;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
@@ -32,7 +32,7 @@ fn caller(number: u8) -> CommandCaller {
     match number {
         0 => CommandCaller::Anyone,
         1 => CommandCaller::Administrator,
-        _ => CommandCaller::User(image_cloud_base::id::UserId([7; 32])),
+        _ => CommandCaller::User(image_cloud_protocol::id::UserId([7; 32])),
     }
 }
 

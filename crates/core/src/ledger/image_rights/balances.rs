@@ -5,11 +5,11 @@
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::id::UserId;
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::ledger::LedgerError;
-use image_cloud_base::protocol::rights::{ImageRightsAction, MAX_RIGHTS, MAX_VIEWS, UnwrappedAccessTerms, ViewBalance};
-use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::id::UserId;
+use image_cloud_protocol::ledger::LedgerError;
+use image_cloud_protocol::rights::{ImageRightsAction, MAX_RIGHTS, MAX_VIEWS, UnwrappedAccessTerms, ViewBalance};
+use image_cloud_protocol::user::UnixMillis;
 use serde::{Deserialize, Serialize};
 
 use super::ImageCommandContext;

@@ -1,4 +1,4 @@
-use image_cloud_base::id::{Incarnation, NodeId};
+use image_cloud_protocol::id::{Incarnation, NodeId};
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};

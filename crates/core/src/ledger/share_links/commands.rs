@@ -7,15 +7,15 @@
 //! change the expiry. A link references one *blob* (encrypted file) per image, and one for its `list` of images.
 //! A blob whose last use is explicitly removed is *withdrawn*: marked for prompt deletion.
 
-use image_cloud_base::id::{ImageId, NodeId, RequestId, UserId, UserKeyId};
-use image_cloud_base::protocol::blobs::BlobRef;
-use image_cloud_base::protocol::inbox::InboxItemState;
-use image_cloud_base::protocol::ledger::{CommandCaller, LedgerError, LedgerWriteCommand};
-use image_cloud_base::protocol::rights::{ImageRightsAction, ImageRightsCommand};
-use image_cloud_base::protocol::share_links::{
+use image_cloud_protocol::blobs::BlobRef;
+use image_cloud_protocol::id::{ImageId, NodeId, RequestId, UserId, UserKeyId};
+use image_cloud_protocol::inbox::InboxItemState;
+use image_cloud_protocol::ledger::{CommandCaller, LedgerError, LedgerWriteCommand};
+use image_cloud_protocol::rights::{ImageRightsAction, ImageRightsCommand};
+use image_cloud_protocol::share_links::{
     MAX_IMAGES_PER_LINK, MAX_LINK_TTL_MS, MAX_OPEN_LINKS, NewShareLink, ShareLinkAction, ShareLinkCommand, VIEW_TTL_MS,
 };
-use image_cloud_base::protocol::user::SignatureKeyAndTime;
+use image_cloud_protocol::user::SignatureKeyAndTime;
 
 use super::ShareLinkRecord;
 use super::put::LinkEditContext;

@@ -10,14 +10,14 @@
 //! A link's ID serves as its user ID. Links share their numbers and errors with inbox items, which the protocol calls
 //! letters. An image's `terms` are its initial rights, which a command needs only if the image has no record yet.
 
-use image_cloud_base::id::{NodeId, RequestId, UserId};
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::ledger::LedgerError;
-use image_cloud_base::protocol::rights::{ImageRightsAction, ImageRightsCommand};
-use image_cloud_base::protocol::share_links::{
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::id::{NodeId, RequestId, UserId};
+use image_cloud_protocol::ledger::LedgerError;
+use image_cloud_protocol::rights::{ImageRightsAction, ImageRightsCommand};
+use image_cloud_protocol::share_links::{
     MAX_IMAGES_PER_EDITABLE_LINK, MAX_LINK_TTL_MS, MAX_OPEN_LINKS, NewShareLink, ShareLinkChange,
 };
-use image_cloud_base::protocol::user::{SignatureKeyAndTime, UnixMillis};
+use image_cloud_protocol::user::{SignatureKeyAndTime, UnixMillis};
 
 use super::{ShareLinkRecord, ShareLinkTable};
 use crate::ledger::Ledger;

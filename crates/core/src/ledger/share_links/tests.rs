@@ -2,12 +2,12 @@
 
 use std::ops::Range;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::ledger::{CommandCaller, LedgerError, LedgerRequest, LedgerTime, LedgerWriteCommand};
-use image_cloud_base::protocol::rights::{ImageRightsAction, ImageRightsCommand, MAX_VIEWS, UnwrappedAccessTerms};
-use image_cloud_base::protocol::share_links::{ShareLinkAction, ShareLinkChange, ShareLinkCommand};
-use image_cloud_base::protocol::user::{
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::ledger::{CommandCaller, LedgerError, LedgerRequest, LedgerTime, LedgerWriteCommand};
+use image_cloud_protocol::rights::{ImageRightsAction, ImageRightsCommand, MAX_VIEWS, UnwrappedAccessTerms};
+use image_cloud_protocol::share_links::{ShareLinkAction, ShareLinkChange, ShareLinkCommand};
+use image_cloud_protocol::user::{
     PublicKey, RegistrationAuthorization, SignatureKeyAndTime, UserAccountCommand, UserPublicKeys,
 };
 

@@ -3,11 +3,11 @@
 use std::ops::Range;
 use std::sync::LazyLock;
 
-use image_cloud_base::id::{Incarnation, LogPosition, NodeId, Term};
-use image_cloud_base::protocol::election::ElectionCause;
-use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus, PeerStatus};
 use image_cloud_client::api::node_poll::ClockedStatus;
+use image_cloud_protocol::election::ElectionCause;
+use image_cloud_protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_protocol::id::{Incarnation, LogPosition, NodeId, Term};
+use image_cloud_protocol::status::{ElectedCoordinator, NodeState, NodeStatus, PeerStatus};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use serde_json::json;
@@ -16,8 +16,7 @@ use crate::cluster::clock_offset::Exchange;
 use crate::cluster::history::ClusterHistory;
 use crate::load::request_record::LoadRequestRecord;
 use crate::record::manifest::RunManifest;
-use crate::test_fixtures::in_completion_order;
-use crate::test_fixtures::{self, START_UNIX_MS as START};
+use crate::test_fixtures::{self, START_UNIX_MS as START, in_completion_order};
 
 const BOOT: u64 = START - 100_000;
 const RECOVERY_MS: u64 = 120;

@@ -4,8 +4,8 @@
 //! An outage starts at `from` and ends at `active_again`. Its start may be an estimate, but the node was still
 //! running at `running_at`. Times are milliseconds on the load generator's clock.
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::election::ElectionCause;
+use image_cloud_protocol::election::ElectionCause;
+use image_cloud_protocol::id::NodeId;
 
 use super::Outage;
 use crate::analyze::failure::{Failover, NodeFailureReport, NodeRole};

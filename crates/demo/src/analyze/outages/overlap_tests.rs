@@ -1,7 +1,7 @@
 //! The times of failures and connection losses for which several pieces of evidence overlap.
 
-use image_cloud_base::protocol::network_faults::NetworkLinkFault;
-use image_cloud_base::protocol::status::NodeState::{Active, Failed, Recovering, Stopping};
+use image_cloud_protocol::network_faults::NetworkLinkFault;
+use image_cloud_protocol::status::NodeState::{Active, Failed, Recovering, Stopping};
 
 use super::*;
 use crate::analyze::silences::SilenceNarrower;

@@ -5,15 +5,14 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::time::Duration;
 
-use image_cloud_base::protocol::status::NodeState;
 use image_cloud_base::test_effort::quick_or_thorough;
 use image_cloud_client::JobTimes;
+use image_cloud_protocol::status::NodeState;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
-use crate::analyze::report::LoadTestReport;
-use crate::analyze::report::RunReport;
+use crate::analyze::report::{LoadTestReport, RunReport};
 use crate::analyze::run_analysis::analyze;
 use crate::console::terminal::ColorMode;
 use crate::load::request_record::LoadRequestRecord;

@@ -1,6 +1,6 @@
-use image_cloud_base::id::{Incarnation, LogPosition, NodeLoad};
-use image_cloud_base::protocol::election::ElectionCause;
-use image_cloud_base::protocol::node_counters::NodeCounters;
+use image_cloud_protocol::election::ElectionCause;
+use image_cloud_protocol::id::{Incarnation, LogPosition, NodeLoad};
+use image_cloud_protocol::node_counters::NodeCounters;
 use serde_json::json;
 
 use super::*;

@@ -1,7 +1,7 @@
 //! An observer that queries no node. The test supplies the responses.
 
-use image_cloud_base::id::{Incarnation, LogPosition};
 use image_cloud_client::api::node_poll::ClockedStatus;
+use image_cloud_protocol::id::{Incarnation, LogPosition};
 use serde_json::json;
 
 use super::*;

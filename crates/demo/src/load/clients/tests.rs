@@ -3,8 +3,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use actix::Actor;
 use bytes::Bytes;
-use image_cloud_base::id::{NodeId, RequestId};
 use image_cloud_client::{JobPlacementSource, JobSpec};
+use image_cloud_protocol::id::{NodeId, RequestId};
 
 use image_cloud_client::{Job, JobAttempt, JobOutput};
 use tokio::sync::{mpsc, watch};
@@ -12,12 +12,10 @@ use tokio::sync::{mpsc, watch};
 use super::*;
 use crate::load::input_images::InputImage;
 use crate::load::load_shape::LoadShape;
-use crate::load::request_plan::LoadTestPlan;
-use crate::load::request_plan::OperationMix;
+use crate::load::request_plan::{LoadTestPlan, OperationMix};
 use crate::load::request_record::{FailedRequestError, LoadRequestOutcome, LoadRequestRecord};
 use crate::load::share_workload::plan::ShareWorkloadPlan;
-use crate::load::verification_workers::ResponseVerifyMode;
-use crate::load::verification_workers::{self, ResponseChecker};
+use crate::load::verification_workers::{self, ResponseChecker, ResponseVerifyMode};
 
 /// Echoes each request's image after `latency`. With `corrupts_third`, flips one bit in the third response.
 #[derive(Default)]

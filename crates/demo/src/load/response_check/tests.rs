@@ -1,7 +1,7 @@
 use std::io::Cursor;
 
-use image_cloud_base::protocol::job::{ImageLabel, SealedImageEncoding};
 use image_cloud_image::{BufferPool, ClusterId, DataKey, ImageNonce, SealKeys, SealOptions, label, seal};
+use image_cloud_protocol::job::{ImageLabel, SealedImageEncoding};
 
 use super::*;
 

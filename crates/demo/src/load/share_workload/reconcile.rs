@@ -7,9 +7,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use image_cloud_base::id::{RequestId, UserId};
-use image_cloud_base::protocol::rights::ImageRightsAction;
 use image_cloud_client::sharing::audit::{self, ImageAuditReport};
+use image_cloud_protocol::id::{RequestId, UserId};
+use image_cloud_protocol::rights::ImageRightsAction;
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of faults that get a descriptive message.
@@ -195,9 +195,9 @@ fn audited_views(report: &ImageAuditReport, recipient: UserId) -> BTreeSet<Reque
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::{ImageId, NodeId};
-    use image_cloud_base::protocol::rights::{ImageAuditEntry, Link, UnwrappedAccessTerms, ViewBalance, genesis_hash};
-    use image_cloud_base::protocol::user::UnixMillis;
+    use image_cloud_protocol::id::{ImageId, NodeId};
+    use image_cloud_protocol::rights::{ImageAuditEntry, Link, UnwrappedAccessTerms, ViewBalance, genesis_hash};
+    use image_cloud_protocol::user::UnixMillis;
 
     use super::*;
 

@@ -1,5 +1,5 @@
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::status::NodeState;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::status::NodeState;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -10,8 +10,7 @@ use crate::cluster::clock_offset::NodeClock;
 use crate::cluster::history::Silence;
 use crate::load::load_shape::LoadShape;
 use crate::render::text::render_run_report;
-use crate::test_fixtures::in_completion_order;
-use crate::test_fixtures::{self, START_UNIX_MS, assert_phrases, failed_record, success_record};
+use crate::test_fixtures::{self, START_UNIX_MS, assert_phrases, failed_record, in_completion_order, success_record};
 
 /// Returns `count` requests of about `latency_ms` each, which span 10 s.
 fn records(count: u64, latency_ms: u64) -> Vec<LoadRequestRecord> {

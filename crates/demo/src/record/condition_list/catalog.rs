@@ -2,7 +2,7 @@
 
 use image_cloud_base::cli::variants;
 use image_cloud_base::config::ElectionStrategyName;
-use image_cloud_base::units::format::format_size;
+use image_cloud_protocol::units::format::format_size;
 use serde_json::{Value, json};
 
 use self::MergeRule::{Any, PerMachine, Same, Sum};

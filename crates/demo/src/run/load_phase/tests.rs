@@ -1,5 +1,5 @@
 use futures::FutureExt;
-use image_cloud_base::protocol::status::NodeState;
+use image_cloud_protocol::status::NodeState;
 
 use super::*;
 use crate::run::test_fixtures::prepared_run;

@@ -101,7 +101,7 @@ fn are_different_clusters(first_file: &Path, second_file: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use image_cloud_base::config::ClusterConfig;
-    use image_cloud_base::id::NodeId;
+    use image_cloud_protocol::id::NodeId;
 
     use super::*;
     use crate::test_fixtures::parse_arguments;

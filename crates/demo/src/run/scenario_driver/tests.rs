@@ -1,6 +1,6 @@
-use image_cloud_base::id::Term;
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_client::ClientSettings;
+use image_cloud_protocol::id::Term;
+use image_cloud_protocol::status::{ElectedCoordinator, NodeState};
 
 use super::*;
 use crate::cluster::failure_scenario::{FailureEndTrigger, FailureScenarioSettings};

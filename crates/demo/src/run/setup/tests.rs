@@ -1,5 +1,5 @@
 use futures::FutureExt;
-use image_cloud_base::id::NodeId;
+use image_cloud_protocol::id::NodeId;
 
 use super::*;
 use crate::run::test_fixtures::prepared_run;

@@ -1,12 +1,12 @@
 //! The [`NodeCore`]'s response to a client that announces jobs.
 
-use image_cloud_base::completion_time::{ExplainedChoice, JobSize};
-use image_cloud_base::id::NodeLoad;
-use image_cloud_base::protocol::job::{EncryptionRequest, EncryptionResponse};
-use image_cloud_base::protocol::placement::PlacementHints;
-use image_cloud_base::protocol::status::NodeState;
-use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::job_placement::JobPlacementInput;
+use image_cloud_load::completion_time::{ExplainedChoice, JobSize};
+use image_cloud_protocol::id::NodeLoad;
+use image_cloud_protocol::job::{EncryptionRequest, EncryptionResponse};
+use image_cloud_protocol::placement::PlacementHints;
+use image_cloud_protocol::status::NodeState;
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::NodeCore;
 

@@ -10,10 +10,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use image_cloud_base::id::Term;
-use image_cloud_base::protocol::election::{ElectionCause, ElectionResult};
-use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::election::RaftView;
+use image_cloud_protocol::election::{ElectionCause, ElectionResult};
+use image_cloud_protocol::id::Term;
+use image_cloud_protocol::time::MonotonicTime;
 
 /// Number of results retained. The history retains as many.
 const MAX_RESULTS: usize = 64;

@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use image_cloud_base::id::{MemberId, NodeLoad};
-use image_cloud_base::protocol::election::ElectionMessage;
-use image_cloud_base::protocol::peer_frame::PeerHeartbeat;
-use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::election::{ElectionInput, RaftView};
 use image_cloud_core::failure_detector::FailureDetectorInput;
 use image_cloud_core::failure_injection::FailureInjectorInput;
 use image_cloud_core::job_placement::{JobPlacementInput, NodeLoadReport};
 use image_cloud_core::membership::Membership;
 use image_cloud_core::node_lifecycle::NodeRecoveryInput;
+use image_cloud_protocol::election::ElectionMessage;
+use image_cloud_protocol::id::{MemberId, NodeLoad};
+use image_cloud_protocol::peer_frame::PeerHeartbeat;
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::{NodeCore, NodeCoreEffect, NodeCoreInput};
 use crate::jobs::LoadSample;

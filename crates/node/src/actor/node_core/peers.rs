@@ -6,12 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use image_cloud_base::id::{MemberId, NodeId, NodeLoad};
-use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::protocol::election::Heartbeat;
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, PeerStatus};
-use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::membership::Membership;
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::election::Heartbeat;
+use image_cloud_protocol::id::{MemberId, NodeId, NodeLoad};
+use image_cloud_protocol::status::{ElectedCoordinator, NodeState, PeerStatus};
+use image_cloud_protocol::time::MonotonicTime;
 
 /// A heartbeat older than this is stale.
 const HEARTBEAT_TTL: Duration = Duration::from_millis(500);

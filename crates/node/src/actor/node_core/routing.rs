@@ -3,14 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use image_cloud_base::id::{MemberId, NodeId};
-use image_cloud_base::protocol::election::{ElectionMessage, ElectionResult};
-use image_cloud_base::time::MonotonicTime;
 use image_cloud_core::election::{ElectionEffect, ElectionInput};
 use image_cloud_core::failure_detector::{FailureDetectorEffect, FailureDetectorInput};
 use image_cloud_core::failure_injection::{FailureInjectorEffect, FailureInjectorInput};
 use image_cloud_core::job_placement::JobPlacementInput;
 use image_cloud_core::node_lifecycle::{NodeRecoveryEffect, NodeRecoveryInput};
+use image_cloud_protocol::election::{ElectionMessage, ElectionResult};
+use image_cloud_protocol::id::{MemberId, NodeId};
+use image_cloud_protocol::time::MonotonicTime;
 
 use super::NodeCore;
 

@@ -2,15 +2,15 @@
 
 use std::collections::VecDeque;
 
-use image_cloud_base::completion_time::JobSize;
-use image_cloud_base::id::{Incarnation, LogPosition};
-use image_cloud_base::protocol::election::{ElectionCause, ElectionMessage, ElectionRoundId, Heartbeat};
-use image_cloud_base::protocol::load::{JobWork, LoadReport, ServiceTime};
-use image_cloud_base::protocol::peer_frame::PeerHeartbeat;
-use image_cloud_base::protocol::placement::PlacementHints;
-use image_cloud_base::protocol::state_sync::PlacementLoadEntry;
-use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_core::node_lifecycle::NodeRecoveryInput;
+use image_cloud_load::completion_time::JobSize;
+use image_cloud_protocol::election::{ElectionCause, ElectionMessage, ElectionRoundId, Heartbeat};
+use image_cloud_protocol::id::{Incarnation, LogPosition};
+use image_cloud_protocol::load::{JobWork, LoadReport, ServiceTime};
+use image_cloud_protocol::peer_frame::PeerHeartbeat;
+use image_cloud_protocol::placement::PlacementHints;
+use image_cloud_protocol::state_sync::PlacementLoadEntry;
+use image_cloud_protocol::status::ElectedCoordinator;
 
 use super::*;
 use crate::jobs::LoadSample;

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::time::MonotonicTime;
 
 /// Upper bound of the interval between samples, so that a slow fsync cannot start and end unnoticed.
 const MAX_SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
@@ -96,8 +96,8 @@ impl TickSchedule {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::NodeId;
     use image_cloud_core::failure_detector::{FailureDetector, FailureDetectorInput, FailureDetectorSettings};
+    use image_cloud_protocol::id::NodeId;
 
     use super::*;
 

@@ -1,9 +1,9 @@
 //! Which data on this machine prevents a restore or a rescue.
 
-use image_cloud_base::id::{LogPosition, Term};
-use image_cloud_base::protocol::codec::encode_snapshot;
-use image_cloud_base::protocol::election::ElectionResult;
 use image_cloud_core::ledger::Ledger;
+use image_cloud_protocol::codec::encode_snapshot;
+use image_cloud_protocol::election::ElectionResult;
+use image_cloud_protocol::id::{LogPosition, Term};
 
 use super::*;
 

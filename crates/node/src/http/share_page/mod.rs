@@ -20,10 +20,10 @@ use actix_web::middleware::{DefaultHeaders, Next, from_fn};
 use actix_web::{App, HttpRequest, HttpResponse, Route, guard, web};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::blobs::FileHash;
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
-use image_cloud_base::protocol::share_links::{ShareLinkViewRequest, ShareLinkVisitorInfo, link_id};
+use image_cloud_protocol::blobs::FileHash;
+use image_cloud_protocol::id::{ImageId, UserId};
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::share_links::{ShareLinkViewRequest, ShareLinkVisitorInfo, link_id};
 use serde::{Deserialize, Serialize};
 
 use self::document::DOCUMENT;

@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use image_cloud_base::id::{MemberId, Term};
-use image_cloud_base::protocol::election::CampaignKind;
-use image_cloud_base::protocol::membership::MemberAddresses;
-use image_cloud_base::protocol::status::ElectedCoordinator;
+use image_cloud_protocol::election::CampaignKind;
+use image_cloud_protocol::id::{MemberId, Term};
+use image_cloud_protocol::membership::MemberAddresses;
+use image_cloud_protocol::status::ElectedCoordinator;
 use openraft::errors::{InitializeError, RaftError as ApiError};
 use openraft::raft::{TransferLeaderError, TransferLeaderRequest};
 use openraft::{AsyncRuntime, Instant, ServerState};

@@ -6,10 +6,10 @@
 use std::sync::atomic::Ordering;
 
 use futures::future::BoxFuture;
-use image_cloud_base::id::MemberId;
-use image_cloud_base::protocol::codec;
-use image_cloud_base::protocol::ledger::LedgerWriteCommand;
 use image_cloud_core::membership::connection_policy::{PeerMembership, RaftRequestKind, admit};
+use image_cloud_protocol::codec;
+use image_cloud_protocol::id::MemberId;
+use image_cloud_protocol::ledger::LedgerWriteCommand;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{Fatal, RaftError as ApiError};
 use openraft::raft::{TransferLeaderRequest, VoteRequest};

@@ -7,8 +7,8 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use image_cloud_base::id::MemberId;
-use image_cloud_base::protocol::peer_frame::max_transfer_time;
+use image_cloud_protocol::id::MemberId;
+use image_cloud_protocol::peer_frame::max_transfer_time;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{
     ClientWriteError, ForwardReason, ForwardToLeader, LinearizableReadError, RaftError as ApiError,

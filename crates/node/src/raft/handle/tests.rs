@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::path::Path;
 
-use image_cloud_base::protocol::codec;
+use image_cloud_protocol::codec;
 
 use super::*;
 use crate::raft::RaftNode;

@@ -6,9 +6,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use image_cloud_base::id::{LogPosition, MemberId, Term};
-use image_cloud_base::protocol::membership::MAX_CATCH_UP_LAG;
-use image_cloud_base::protocol::peer_frame::RaftConnectionKind;
+use image_cloud_protocol::id::{LogPosition, MemberId, Term};
+use image_cloud_protocol::membership::MAX_CATCH_UP_LAG;
+use image_cloud_protocol::peer_frame::RaftConnectionKind;
 use openraft::{AsyncRuntime, ServerState};
 
 use super::{LOCAL_RAFT_TIMEOUT, PEER_RPC_TIMEOUT, RaftGroup, RaftTimeout, with_timeout};

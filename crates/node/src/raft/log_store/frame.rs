@@ -18,7 +18,8 @@
 use std::io;
 use std::ops::Range;
 
-use image_cloud_base::protocol::codec::{self, CodecError};
+use image_cloud_protocol::codec;
+use image_cloud_protocol::codec::CodecError;
 use serde::{Deserialize, Serialize};
 
 use crate::raft::types::{Entry, LogId, Payload, Vote};

@@ -36,8 +36,7 @@ mod segments;
 mod tests;
 mod writer;
 
-pub(crate) use dump::read_stored_vote;
-pub(crate) use dump::{LogDump, read_files};
+pub(crate) use dump::{LogDump, read_files, read_stored_vote};
 
 use std::fmt::Debug;
 use std::fs::File;
@@ -49,8 +48,8 @@ use std::thread::JoinHandle;
 
 use image_cloud_base::platform::fs::{read_exact_at, sync_directory, sync_file};
 use image_cloud_base::platform::process::threads;
-use image_cloud_base::protocol::codec;
 use image_cloud_base::task::spawn_blocking;
+use image_cloud_protocol::codec;
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use parking_lot::Mutex;

@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use bytes::Bytes;
-use image_cloud_base::id::{Incarnation, MemberId, NodeId, RequestId};
-use image_cloud_base::protocol::ledger::{KvOperation, LedgerTime, LedgerWriteCommand};
-use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_protocol::id::{Incarnation, MemberId, NodeId, RequestId};
+use image_cloud_protocol::ledger::{KvOperation, LedgerTime, LedgerWriteCommand};
+use image_cloud_protocol::user::UnixMillis;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
 
 use super::frame::{

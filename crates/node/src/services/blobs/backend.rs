@@ -15,11 +15,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::{BoxFuture, ready};
 use futures::stream::BoxStream;
-use image_cloud_base::protocol::blobs::{BlobChunk, BlobRef};
 use image_cloud_core::blob_lifecycle::{
     BlobGcAction, BlobInventory, BlobQuarantineTracker, RepairOutcome, UnreferencedBlob,
 };
 use image_cloud_core::ledger::Ledger;
+use image_cloud_protocol::blobs::{BlobChunk, BlobRef};
 
 use super::BlobWriter;
 use super::store::BlobStoreError;

@@ -9,9 +9,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use image_cloud_base::fs::create_private_directory;
-use image_cloud_base::id::ClusterId;
-use image_cloud_base::protocol::blobs::BlobRef;
 use image_cloud_core::blob_lifecycle::CopyLocation;
+use image_cloud_protocol::blobs::BlobRef;
+use image_cloud_protocol::id::ClusterId;
 
 use super::layout::{BlobDirectory, OWNER_FILE, ignore_not_found};
 use super::store::{BlobStore, QUARANTINE_DIR, open_if_intact};

@@ -10,9 +10,9 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
-use image_cloud_base::id::UserId;
-use image_cloud_base::protocol::blobs::{BlobChunk, BlobRef};
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::blobs::{BlobChunk, BlobRef};
+use image_cloud_protocol::id::UserId;
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 use tokio::sync::Semaphore;
 
 use super::backend::StoredCopy;

@@ -11,13 +11,13 @@
 
 use std::time::Duration;
 
-use image_cloud_base::protocol::blobs::FileHash;
-use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::{now, unix_millis};
 use image_cloud_core::blob_lifecycle::{
     BlobClaims, BlobCollector, BlobInventory, COLLECTION_INTERVAL, UPLOAD_GRACE_PERIOD,
 };
 use image_cloud_core::ledger::Ledger;
+use image_cloud_protocol::blobs::FileHash;
+use image_cloud_protocol::user::UnixMillis;
 use tokio::time::sleep;
 
 use super::BlobService;

@@ -6,9 +6,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use image_cloud_base::id::MemberId;
-use image_cloud_base::protocol::blobs::{BlobChunk, BlobRef, BlobRequest, BlobResponse, MAX_BATCH_BLOBS};
-use image_cloud_base::protocol::problem_details::ProblemDetails;
+use image_cloud_protocol::blobs::{BlobChunk, BlobRef, BlobRequest, BlobResponse, MAX_BATCH_BLOBS};
+use image_cloud_protocol::id::MemberId;
+use image_cloud_protocol::problem_details::ProblemDetails;
 
 use super::{BlobService, store_problem};
 

@@ -20,12 +20,12 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use image_cloud_base::fs::{Staging, create_private_directory, replace_file, replace_file_with, sync_parent_directory};
-use image_cloud_base::id::ClusterId;
 use image_cloud_base::platform::fs::{FileId, file_id, read_exact_at, rename, write_all_at};
-use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
-use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::unix_millis;
 use image_cloud_core::blob_lifecycle::{BlobCopy, CopyLocation, ScrubProgress, UPLOAD_GRACE_PERIOD};
+use image_cloud_protocol::blobs::{BlobRef, FileHash};
+use image_cloud_protocol::id::ClusterId;
+use image_cloud_protocol::user::UnixMillis;
 
 use super::store::{BlobStore, CORRUPT_EXTENSION, CopyError, QUARANTINE_DIR};
 

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use image_cloud_base::id::UserId;
-use image_cloud_base::protocol::blobs::{BlobRef, LostShare, LostShareList};
-use image_cloud_base::protocol::problem_details::ProblemDetails;
 use image_cloud_core::ledger::Ledger;
+use image_cloud_protocol::blobs::{BlobRef, LostShare, LostShareList};
+use image_cloud_protocol::id::UserId;
+use image_cloud_protocol::problem_details::ProblemDetails;
 
 use super::{BlobService, store_problem};
 

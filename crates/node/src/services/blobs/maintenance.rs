@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::{self, FuturesUnordered};
-use image_cloud_base::id::MemberId;
-use image_cloud_base::protocol::blobs::BlobStatus;
-use image_cloud_base::protocol::event::NodeEventKind;
 use image_cloud_base::time::{now, unix_millis};
 use image_cloud_core::blob_lifecycle::{BlobInput, RepairBatch};
 use image_cloud_core::ledger::Ledger;
+use image_cloud_protocol::blobs::BlobStatus;
+use image_cloud_protocol::event::NodeEventKind;
+use image_cloud_protocol::id::MemberId;
 use tokio::time::{sleep, timeout};
 
 use super::BlobService;

@@ -57,11 +57,11 @@ use tokio::time::timeout;
 pub(crate) use self::store::BlobStore;
 pub(crate) use self::writer::BlobWriter;
 
-use image_cloud_base::id::{MemberId, NodeId, UserId};
-use image_cloud_base::protocol::blobs::{BlobRef, BlobRequest, BlobResponse};
-use image_cloud_base::protocol::membership::majority;
-use image_cloud_base::protocol::peer_frame::max_transfer_time;
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::blobs::{BlobRef, BlobRequest, BlobResponse};
+use image_cloud_protocol::id::{MemberId, NodeId, UserId};
+use image_cloud_protocol::membership::majority;
+use image_cloud_protocol::peer_frame::max_transfer_time;
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 
 use self::backend::BlobBackend;
 pub(crate) use self::backup::{BlobDirectoryContents, blob_search_path, claim_blob_directory};

@@ -9,11 +9,12 @@
 use std::fs::File;
 use std::time::Duration;
 
-use image_cloud_base::protocol::blobs::{BlobChunk, BlobRef, BlobStatus};
-use image_cloud_base::protocol::status::NodeHealthWarning;
-use image_cloud_base::protocol::user::UnixMillis;
-use image_cloud_base::time::{MonotonicTime, now, unix_millis};
+use image_cloud_base::time::{now, unix_millis};
 use image_cloud_core::blob_lifecycle::{BlobInput, BlobLifecycle, RepairBatch};
+use image_cloud_protocol::blobs::{BlobChunk, BlobRef, BlobStatus};
+use image_cloud_protocol::status::NodeHealthWarning;
+use image_cloud_protocol::time::MonotonicTime;
+use image_cloud_protocol::user::UnixMillis;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
@@ -149,9 +150,9 @@ mod tests {
     use std::collections::BTreeSet;
     use std::fs;
 
-    use image_cloud_base::id::MemberId;
-    use image_cloud_base::protocol::blobs::FileHash;
     use image_cloud_core::blob_lifecycle::RepairOutcome;
+    use image_cloud_protocol::blobs::FileHash;
+    use image_cloud_protocol::id::MemberId;
 
     use super::*;
     use crate::services::BlobStore;

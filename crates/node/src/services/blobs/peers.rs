@@ -10,8 +10,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
-use image_cloud_base::id::MemberId;
-use image_cloud_base::protocol::blobs::{BlobChunk, BlobRef, BlobRequest, BlobResponse, CHUNK_BYTES, MAX_BATCH_BLOBS};
+use image_cloud_protocol::blobs::{BlobChunk, BlobRef, BlobRequest, BlobResponse, CHUNK_BYTES, MAX_BATCH_BLOBS};
+use image_cloud_protocol::id::MemberId;
 use tokio::sync::Semaphore;
 
 use super::BlobService;

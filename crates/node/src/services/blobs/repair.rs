@@ -6,9 +6,9 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use image_cloud_base::id::MemberId;
-use image_cloud_base::protocol::blobs::{BlobChunk, BlobRef, CHUNK_BYTES};
 use image_cloud_core::blob_lifecycle::RepairOutcome;
+use image_cloud_protocol::blobs::{BlobChunk, BlobRef, CHUNK_BYTES};
+use image_cloud_protocol::id::MemberId;
 
 use super::BlobService;
 use super::backend::RepairOutcomes;

@@ -12,9 +12,9 @@ use image_cloud_base::fs::{create_private_directory, sync_parent_directory};
 use image_cloud_base::platform::fs::{
     disk_space, evict_from_cache, preallocate, remove_file, rename, sync_file, touch,
 };
-use image_cloud_base::protocol::blobs::{BlobRef, CHUNK_BYTES, FileHash};
 use image_cloud_base::task::spawn_blocking;
-use image_cloud_base::units::format::format_size;
+use image_cloud_protocol::blobs::{BlobRef, CHUNK_BYTES, FileHash};
+use image_cloud_protocol::units::format::format_size;
 use thiserror::Error;
 use tokio::io::AsyncWriteExt;
 

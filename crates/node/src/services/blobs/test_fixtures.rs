@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use image_cloud_base::id::{ImageId, NodeId, RequestId, UserId};
-use image_cloud_base::protocol::blobs::{BlobRef, FileHash, OfferBlob};
-use image_cloud_base::protocol::inbox::{InboxAction, InboxItemKind, InboxLedgerCommand, NewInboxItem};
-use image_cloud_base::protocol::ledger::{CommandCaller, LedgerRequest, LedgerTime, LedgerWriteCommand};
-use image_cloud_base::protocol::rights::UnwrappedAccessTerms;
-use image_cloud_base::protocol::share_links::{NewShareLink, ShareLinkAction, ShareLinkChange, ShareLinkCommand};
-use image_cloud_base::protocol::user::{
+use image_cloud_core::ledger::Ledger;
+use image_cloud_protocol::blobs::{BlobRef, FileHash, OfferBlob};
+use image_cloud_protocol::id::{ImageId, NodeId, RequestId, UserId};
+use image_cloud_protocol::inbox::{InboxAction, InboxItemKind, InboxLedgerCommand, NewInboxItem};
+use image_cloud_protocol::ledger::{CommandCaller, LedgerRequest, LedgerTime, LedgerWriteCommand};
+use image_cloud_protocol::rights::UnwrappedAccessTerms;
+use image_cloud_protocol::share_links::{NewShareLink, ShareLinkAction, ShareLinkChange, ShareLinkCommand};
+use image_cloud_protocol::user::{
     PublicKey, RegistrationAuthorization, SignatureKeyAndTime, UnixMillis, UserAccountCommand, UserPublicKeys,
 };
-use image_cloud_core::ledger::Ledger;
 
 pub const NOW: UnixMillis = UnixMillis(1_700_000_000_000);
 pub const ALICE: u8 = 1;

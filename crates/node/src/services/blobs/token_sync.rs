@@ -6,12 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
-use image_cloud_base::id::MemberId;
-use image_cloud_base::protocol::blobs::{BlobRequest, BlobResponse};
-use image_cloud_base::protocol::event::NodeEventKind;
-use image_cloud_base::protocol::secret_sync::{TokenHistory, TokenText};
 use image_cloud_base::task::spawn_blocking;
 use image_cloud_core::secret_sync::token::are_unordered;
+use image_cloud_protocol::blobs::{BlobRequest, BlobResponse};
+use image_cloud_protocol::event::NodeEventKind;
+use image_cloud_protocol::id::MemberId;
+use image_cloud_protocol::secret_sync::{TokenHistory, TokenText};
 use tokio::time::sleep;
 
 use super::BlobService;

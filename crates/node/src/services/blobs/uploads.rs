@@ -1,12 +1,12 @@
 //! Admits uploads, in three steps: reserve, start and finish. The reservation counts an upload against its owner's
 //! storage quota before the body is read. `core::ledger` holds the rules for quotas.
 
-use image_cloud_base::id::UserId;
-use image_cloud_base::protocol::blobs::BlobRef;
-use image_cloud_base::protocol::ledger::{CommandCaller, LedgerError, LedgerRequest, LedgerWriteCommand};
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
-use image_cloud_base::units::format::format_size;
 use image_cloud_core::ledger::Ledger;
+use image_cloud_protocol::blobs::BlobRef;
+use image_cloud_protocol::id::UserId;
+use image_cloud_protocol::ledger::{CommandCaller, LedgerError, LedgerRequest, LedgerWriteCommand};
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::units::format::format_size;
 
 use super::{BlobService, BlobTransferPermit, BlobWriter, store_problem};
 use crate::services::signature::AuthenticatedUser;

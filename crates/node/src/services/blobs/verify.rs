@@ -5,7 +5,7 @@ use std::io;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
-use image_cloud_base::protocol::blobs::BlobRef;
+use image_cloud_protocol::blobs::BlobRef;
 
 /// Hashes all of `chunks` and passes on the bytes from `offset`. A mismatch replaces the last chunk with an error.
 pub(super) fn verify_stream(
@@ -34,7 +34,7 @@ fn verify_chunk(hasher: &mut blake3::Hasher, chunk: Bytes, blob: BlobRef, offset
 #[cfg(test)]
 mod tests {
     use futures::stream;
-    use image_cloud_base::protocol::blobs::FileHash;
+    use image_cloud_protocol::blobs::FileHash;
 
     use super::*;
 

@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::blobs::BlobStatus;
-use image_cloud_base::protocol::status::{NodeHealthWarning, ResourceWarningKind};
-use image_cloud_base::time::MonotonicTime;
-use image_cloud_base::units::format::{format_size, pluralize};
+use image_cloud_protocol::blobs::BlobStatus;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::status::{NodeHealthWarning, ResourceWarningKind};
+use image_cloud_protocol::time::MonotonicTime;
+use image_cloud_protocol::units::format::{format_size, pluralize};
 
 use super::backend::BackendProfile;
 use super::store::BlobStore;

@@ -1,7 +1,7 @@
 //! Writes a new blob to a directory or a bucket.
 
 use futures::future::BoxFuture;
-use image_cloud_base::protocol::blobs::BlobRef;
+use image_cloud_protocol::blobs::BlobRef;
 
 use super::store::{BlobStore, BlobStoreError, FileWriter};
 

@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use image_cloud_base::config::secrets::{ADMIN_TOKEN_FILE, AdminToken, SecretDirectory, SecretsError};
-use image_cloud_base::protocol::secret_sync::{TokenHistory, TokenText};
-use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::time::now;
 use image_cloud_core::secret_sync::token::{self, DirectoryUpdate, NotedRanks, SavedHistory};
+use image_cloud_protocol::secret_sync::{TokenHistory, TokenText};
+use image_cloud_protocol::time::MonotonicTime;
 use parking_lot::Mutex;
 
 use super::records::{self, FailureLog};

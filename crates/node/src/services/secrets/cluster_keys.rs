@@ -12,9 +12,9 @@ use image_cloud_base::config::secrets::key_ring::{self, KeyRingDraft};
 use image_cloud_base::config::secrets::{
     CLUSTER_KEY_FILE, OLD_KEYS_FILE, RETIREMENTS_FILE, SecretDirectory, SecretsError,
 };
-use image_cloud_base::id::KeyId;
-use image_cloud_base::protocol::secret_sync::RetirementCounts;
 use image_cloud_core::secret_sync::retirements::RetirementRecord;
+use image_cloud_protocol::id::KeyId;
+use image_cloud_protocol::secret_sync::RetirementCounts;
 use parking_lot::Mutex;
 
 use super::records::{self, FailureLog};

@@ -10,7 +10,7 @@ use image_cloud_base::config::secrets::{
     self, ADMIN_TOKEN_FILE, AdminToken, CLUSTER_KEY_FILE, OLD_KEYS_FILE, SecretDirectory, key_ring, read_cluster_keys,
     read_secret,
 };
-use image_cloud_base::id::{KeyId, NodeId};
+use image_cloud_protocol::id::{KeyId, NodeId};
 use tempfile::TempDir;
 
 use super::{AdminTokenStore, ClusterKeyPaths, ClusterKeyStore};

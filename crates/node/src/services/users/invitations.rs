@@ -6,11 +6,11 @@
 //!
 //! A *read barrier* waits until this node's ledger has caught up with the leader's.
 
-use image_cloud_base::id::{RequestId, UserId};
-use image_cloud_base::protocol::invitation::{SECRET_BYTES, encode_secret};
-use image_cloud_base::protocol::ledger::{CommandCaller, LedgerError};
-use image_cloud_base::protocol::problem_details::{ProblemCode, ProblemDetails};
-use image_cloud_base::protocol::user::{InvitationId, UnixMillis, UserAccountCommand};
+use image_cloud_protocol::id::{RequestId, UserId};
+use image_cloud_protocol::invitation::{SECRET_BYTES, encode_secret};
+use image_cloud_protocol::ledger::{CommandCaller, LedgerError};
+use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
+use image_cloud_protocol::user::{InvitationId, UnixMillis, UserAccountCommand};
 
 use super::NO_SIGNATURE;
 use crate::services::rights::RightsService;

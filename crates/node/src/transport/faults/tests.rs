@@ -7,14 +7,15 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use image_cloud_base::config::secrets::CertificateAuthority;
-use image_cloud_base::id::{Incarnation, LogPosition, MemberId};
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::codec::MAX_MESSAGE_BYTES;
-use image_cloud_base::protocol::membership::{HandshakeNodeStatus, MemberAddresses};
-use image_cloud_base::protocol::peer_frame::{
-    self, MAX_HANDSHAKE_BYTES, PeerHandshakeRequest, PeerHandshakeResponse, PeerWireFrame, RaftConnectionKind,
-};
 use image_cloud_core::failure_detector::PortProbeOutcome;
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::codec::MAX_MESSAGE_BYTES;
+use image_cloud_protocol::id::{Incarnation, LogPosition, MemberId};
+use image_cloud_protocol::membership::{HandshakeNodeStatus, MemberAddresses};
+use image_cloud_protocol::peer_frame;
+use image_cloud_protocol::peer_frame::{
+    MAX_HANDSHAKE_BYTES, PeerHandshakeRequest, PeerHandshakeResponse, PeerWireFrame, RaftConnectionKind,
+};
 use tokio::net::TcpListener;
 
 use super::*;

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use image_cloud_base::protocol::backup::BackupMetadata;
-use image_cloud_base::protocol::blobs::BlobRef;
-use image_cloud_base::units::format::{format_size, pluralize};
 use image_cloud_client::Cluster;
 use image_cloud_client::api::keep_earlier_backup;
 use image_cloud_client::sharing::output_file::OutputDestination;
+use image_cloud_protocol::backup::BackupMetadata;
+use image_cloud_protocol::blobs::BlobRef;
+use image_cloud_protocol::units::format::{format_size, pluralize};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 

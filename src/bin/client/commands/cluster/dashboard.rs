@@ -3,13 +3,13 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use image_cloud_base::id::NodeId;
 use image_cloud_client::node_runner::SelectedCluster;
 use image_cloud_client::node_runner::control_socket::{self, RunnerControlRequest};
 use image_cloud_client::web::dashboard::fault_buttons::{DashboardButtonSet, KillNodeFn};
 use image_cloud_client::web::dashboard::{self, DashboardError};
 use image_cloud_demo::record::run_record::RecordedRunError;
 use image_cloud_demo::replay::{RecordedRun, open_recorded};
+use image_cloud_protocol::id::NodeId;
 use serde_json::json;
 
 use crate::support::cluster_selection::ClusterConnectionArguments;

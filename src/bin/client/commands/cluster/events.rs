@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::event::{NodeEvent, NodeEventKind};
-use image_cloud_base::protocol::status::ElectedCoordinator;
 use image_cloud_base::terminal::terminal_width;
 use image_cloud_base::time::{format_local, format_local_millis};
 use image_cloud_client::observe::{ClusterObserver, ClusterPollResult};
+use image_cloud_protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::status::ElectedCoordinator;
 
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError};
@@ -142,8 +142,8 @@ fn election_time(events: &[NodeEvent], coordinator: ElectedCoordinator) -> Optio
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::Term;
-    use image_cloud_base::protocol::status::NodeState;
+    use image_cloud_protocol::id::Term;
+    use image_cloud_protocol::status::NodeState;
 
     use super::*;
 

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
 use image_cloud_base::time::now;
-use image_cloud_base::units::format::pluralize;
 use image_cloud_client::Cluster;
 use image_cloud_client::observe::{BlobWaitError, wait_for_other_copies, wait_for_own_copies};
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::units::format::pluralize;
 
 use crate::support::exit_codes::{CliExitCode, CommandError, without_hints};
 use crate::support::report::{notify, warn};

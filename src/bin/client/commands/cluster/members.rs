@@ -3,15 +3,14 @@
 use std::time::Duration;
 
 use comfy_table::Table;
-use image_cloud_base::diagnostic;
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::address::HostAndPort;
-use image_cloud_base::protocol::membership::{
+use image_cloud_base::{diagnostic, time};
+use image_cloud_client::{Cluster, MEMBERSHIP_CHANGE_TIMEOUT};
+use image_cloud_protocol::address::HostAndPort;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::membership::{
     MAX_CATCH_UP_TIMEOUT_MS, MemberList, MemberRole, MemberStatus, MembershipChangeKind, MembershipChangeRequest,
 };
-use image_cloud_base::time;
-use image_cloud_base::units::parse::parse_duration;
-use image_cloud_client::{Cluster, MEMBERSHIP_CHANGE_TIMEOUT};
+use image_cloud_protocol::units::parse::parse_duration;
 
 use super::member_images::{ensure_other_copies, wait_until_copied};
 use crate::support::cluster_selection::ClusterConnectionArguments;
@@ -299,7 +298,7 @@ mod tests {
             is_changing: false,
             members: vec![MemberStatus {
                 node: NodeId(2),
-                incarnation: image_cloud_base::id::Incarnation(incarnation),
+                incarnation: image_cloud_protocol::id::Incarnation(incarnation),
                 role: MemberRole::Voter,
                 address: address.to_owned(),
                 peer_address: String::new(),
@@ -323,7 +322,7 @@ mod tests {
 
     #[test]
     fn table_shows_each_members_own_addresses_and_progress() {
-        let incarnation = image_cloud_base::id::Incarnation(7);
+        let incarnation = image_cloud_protocol::id::Incarnation(7);
         let member = |node: u16, last_seen_ms, entries| MemberStatus {
             node: NodeId(node),
             incarnation,

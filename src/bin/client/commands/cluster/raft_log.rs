@@ -1,10 +1,10 @@
 //! `client log`: prints the most recent entries of the replicated log.
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::log_tail::MAX_ENTRIES;
 use image_cloud_base::terminal::terminal_width;
-use image_cloud_base::units::parse::integer_parser;
 use image_cloud_client::observe::RaftLogComparison;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::log_tail::MAX_ENTRIES;
+use image_cloud_protocol::units::parse::integer_parser;
 
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError};

@@ -1,10 +1,10 @@
 //! `client shutdown` and `client restart`: put a node on standby and bring it back.
 
 use image_cloud_base::diagnostic;
-use image_cloud_base::id::NodeId;
-use image_cloud_base::units::format::pluralize;
 use image_cloud_client::api::{NodeRestartOutcome, RemainingVoters};
 use image_cloud_client::{ClientError, NodeRequestError, SimulatedFailureTarget};
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::units::format::pluralize;
 use serde_json::json;
 
 use crate::support::cluster_selection::ClusterConnectionArguments;

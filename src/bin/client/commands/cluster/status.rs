@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use comfy_table::{Cell, CellAlignment, Color, Table};
 use image_cloud_base::cli::split_hints;
-use image_cloud_base::protocol::network_faults;
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState, NodeStatus};
 use image_cloud_base::terminal::{StandardStream, accepts_escape_codes, escape_for, terminal_width};
-use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::observe::{ClusterOverview, NodeOverview};
+use image_cloud_protocol::network_faults;
+use image_cloud_protocol::status::{ElectedCoordinator, NodeState, NodeStatus};
+use image_cloud_protocol::units::parse::parse_duration;
 
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::CommandError;

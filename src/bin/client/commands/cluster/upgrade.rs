@@ -5,9 +5,9 @@
 
 use image_cloud_base::cli::split_hints;
 use image_cloud_base::diagnostic;
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::join::RELEASE;
 use image_cloud_client::observe::{ClusterOverview, ClusterUpgradeStatus};
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::join::RELEASE;
 use serde_json::json;
 
 use crate::support::cluster_selection::ClusterConnectionArguments;

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use image_cloud_base::diagnostic;
-use image_cloud_base::protocol::state_sync::SimulateFailureRequest;
-use image_cloud_base::units::format;
-use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::SimulatedFailureTarget;
+use image_cloud_protocol::state_sync::SimulateFailureRequest;
+use image_cloud_protocol::units::format;
+use image_cloud_protocol::units::parse::parse_duration;
 use serde_json::json;
 
 use crate::support::cluster_selection::ClusterConnectionArguments;

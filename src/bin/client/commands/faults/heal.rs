@@ -1,8 +1,8 @@
 //! `client heal`: clears all simulated link faults and added load.
 
 use futures::future::join_all;
-use image_cloud_base::id::NodeId;
 use image_cloud_client::{NetworkLinkFaults, SimulatedFailureTarget};
+use image_cloud_protocol::id::NodeId;
 
 use crate::commands::faults::network_faults::{LinkFaultEditor, format_node_ids};
 use crate::support::cluster_selection::ClusterConnectionArguments;

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use image_cloud_base::id::NodeLoad;
-use image_cloud_base::protocol::load::AddLoadRequest;
-use image_cloud_base::units::format::format_duration;
-use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::SimulatedFailureTarget;
+use image_cloud_protocol::id::NodeLoad;
+use image_cloud_protocol::load::AddLoadRequest;
+use image_cloud_protocol::units::format::format_duration;
+use image_cloud_protocol::units::parse::parse_duration;
 use serde_json::json;
 
 use crate::support::cluster_selection::ClusterConnectionArguments;

@@ -5,10 +5,10 @@ use std::fmt;
 use std::str::FromStr;
 
 use futures::future::join_all;
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::status::NodeStatus;
 use image_cloud_client::api::describe_command_error;
 use image_cloud_client::{ClientError, Cluster, NetworkLinkFaults, NodeStatusResult};
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::status::NodeStatus;
 use serde_json::json;
 
 use crate::support::exit_codes::{CliExitCode, CommandError, without_hints};

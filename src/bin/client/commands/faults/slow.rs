@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::network_faults::NetworkLinkFault;
-use image_cloud_base::units::format;
-use image_cloud_base::units::parse::parse_duration;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::network_faults::NetworkLinkFault;
+use image_cloud_protocol::units::format;
+use image_cloud_protocol::units::parse::parse_duration;
 
 use crate::commands::faults::network_faults::{LinkFaultEditor, PartitionGroups};
 use crate::support::cluster_selection::ClusterConnectionArguments;

@@ -6,17 +6,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::user::BodyHash;
 use image_cloud_base::time::now;
-use image_cloud_base::units::parse::integer_parser;
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::jobs::PlacementPolicy;
 use image_cloud_client::sharing::output_file::{OutputDestination, OverwritePolicy};
 use image_cloud_client::{Cluster, ImageOwnershipTerms, Job, JobOutput, JobSpec, UserRequestSigner};
-use image_cloud_image::ImageSizeLimits;
-use image_cloud_image::test_images;
+use image_cloud_image::{ImageSizeLimits, test_images};
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::units::parse::integer_parser;
+use image_cloud_protocol::user::BodyHash;
 use serde_json::json;
 
 use crate::support::cluster_selection::ClusterConnectionArguments;

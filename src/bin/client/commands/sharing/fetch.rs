@@ -8,11 +8,11 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::inbox::{InboxItemKind, InboxItemState};
 use image_cloud_client::p2p::{IncomingOffer, P2pHttpClients, fetch};
 use image_cloud_client::sharing::output_file::ensure_output_directory;
 use image_cloud_client::sharing::{DecryptedInboxItem, UserSession};
+use image_cloud_protocol::id::{ImageId, UserId};
+use image_cloud_protocol::inbox::{InboxItemKind, InboxItemState};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 
@@ -185,7 +185,7 @@ fn pending_offers(inbox: &[DecryptedInboxItem], user_id: UserId) -> Result<Vec<S
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::protocol::blobs::FileHash;
+    use image_cloud_protocol::blobs::FileHash;
 
     use super::*;
     use crate::support::test_fixtures::{inbox_item, user};

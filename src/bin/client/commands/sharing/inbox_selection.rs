@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 
-use image_cloud_base::id::UserId;
-use image_cloud_base::protocol::inbox::{InboxItem, InboxItemKind, InboxItemState};
-use image_cloud_base::units::format::pluralize;
 use image_cloud_client::sharing::{DecryptedInboxItem, DecryptedShareLink, UserSession};
+use image_cloud_protocol::id::UserId;
+use image_cloud_protocol::inbox::{InboxItem, InboxItemKind, InboxItemState};
+use image_cloud_protocol::units::format::pluralize;
 
 use crate::support::confirm::confirm;
 use crate::support::exit_codes::{CliExitCode, CommandError};
@@ -167,7 +167,7 @@ pub fn image_name(item: &DecryptedInboxItem) -> String {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::protocol::blobs::FileHash;
+    use image_cloud_protocol::blobs::FileHash;
 
     use super::*;
     use crate::support::test_fixtures::{inbox_item, user};

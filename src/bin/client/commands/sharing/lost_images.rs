@@ -1,9 +1,9 @@
 //! Warns the owner about shared images that the cluster has lost.
 
-use image_cloud_base::id::ImageId;
-use image_cloud_base::protocol::blobs::LostShare;
-use image_cloud_base::units::format::{format_list, pluralize};
 use image_cloud_client::sharing::UserSession;
+use image_cloud_protocol::blobs::LostShare;
+use image_cloud_protocol::id::ImageId;
+use image_cloud_protocol::units::format::{format_list, pluralize};
 
 use crate::support::report::warn;
 

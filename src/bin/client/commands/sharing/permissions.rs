@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use image_cloud_base::protocol::rights::{ImageRightsAction, MAX_VIEWS};
-use image_cloud_base::units::parse::{integer_parser, parse_duration};
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::sharing::batch::PlannedImage;
 use image_cloud_client::sharing::photos::PermissionChange;
+use image_cloud_protocol::rights::{ImageRightsAction, MAX_VIEWS};
+use image_cloud_protocol::units::parse::{integer_parser, parse_duration};
 
 use super::permission_command::{
     PermissionChangeArguments, PermissionCommand, SUMMARY_VERB, check_request_id, request_error,
@@ -16,8 +16,7 @@ use crate::commands::sharing::view::format_views_left;
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::confirm::confirm;
 use crate::support::exit_codes::CommandError;
-use crate::support::image_arguments::RecursiveArgument;
-use crate::support::image_arguments::{EncryptedImagesArgument, ImagePaths, ImagesAndUserArgument};
+use crate::support::image_arguments::{EncryptedImagesArgument, ImagePaths, ImagesAndUserArgument, RecursiveArgument};
 use crate::support::image_batch::Planner;
 use crate::support::withheld::RestoreArgument;
 

@@ -1,9 +1,9 @@
 //! `client links`: lists share links, which open in any browser without an account.
 
 use comfy_table::Table;
-use image_cloud_base::protocol::rights::{MAX_VIEWS, ViewBalance};
 use image_cloud_base::terminal::one_line;
 use image_cloud_client::sharing::DecryptedShareLink;
+use image_cloud_protocol::rights::{MAX_VIEWS, ViewBalance};
 
 use crate::commands::sharing::lost_images::warn_about_lost_images;
 use crate::support::cluster_selection::ClusterConnectionArguments;
@@ -99,8 +99,8 @@ pub fn format_count(count: u64, balance: &ViewBalance) -> String {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::id::ImageId;
-    use image_cloud_base::protocol::user::UnixMillis;
+    use image_cloud_protocol::id::ImageId;
+    use image_cloud_protocol::user::UnixMillis;
 
     use super::*;
     use crate::support::test_fixtures::{table_rows, user};

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use comfy_table::Table;
 use image_cloud_base::diagnostic;
-use image_cloud_base::protocol::problem_details::ProblemCode;
-use image_cloud_base::protocol::user::{UnixMillis, User};
 use image_cloud_base::terminal::StandardStream;
 use image_cloud_base::time::unix_millis;
-use image_cloud_base::units::parse::parse_duration;
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::sharing::SharingError;
 use image_cloud_client::{Cluster, UserRequestSigner};
+use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_protocol::units::parse::parse_duration;
+use image_cloud_protocol::user::{UnixMillis, User};
 use tokio::time::sleep;
 
 use crate::commands::users::register::parse_name;
@@ -235,7 +235,7 @@ pub async fn expel(arguments: &ExpelUserArguments, target: &ClusterConnectionArg
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_base::protocol::user::{PublicKey, UserPublicKeys};
+    use image_cloud_protocol::user::{PublicKey, UserPublicKeys};
 
     use super::*;
     use crate::support::test_fixtures::{table_rows, user};

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::config::secrets::read_secret;
-use image_cloud_base::protocol::invitation::{InvitationCode, ParseInvitationError};
-use image_cloud_base::protocol::user::check_name;
 use image_cloud_client::sharing::{self, RegistrationOptions};
+use image_cloud_protocol::invitation::{InvitationCode, ParseInvitationError};
+use image_cloud_protocol::user::check_name;
 
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError};

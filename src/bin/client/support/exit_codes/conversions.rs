@@ -4,7 +4,6 @@
 
 use image_cloud_base::config::ConfigError;
 use image_cloud_base::config::secrets::SecretsError;
-use image_cloud_base::protocol::problem_details::ProblemCode;
 use image_cloud_client::joining::JoinError;
 use image_cloud_client::keystore::ViewLeaseError;
 use image_cloud_client::node_runner::NodeRunnerError;
@@ -14,9 +13,9 @@ use image_cloud_client::sharing::output_file::OutputWriteError;
 use image_cloud_client::sharing::{ShareError, SharingError};
 use image_cloud_client::{ClientError, JobError, NodeRequestError};
 use image_cloud_image::ImageError;
+use image_cloud_protocol::problem_details::ProblemCode;
 
-use super::all_withheld_error;
-use super::{CliExitCode, CommandError, exit_for_io, insert_before_hints};
+use super::{CliExitCode, CommandError, all_withheld_error, exit_for_io, insert_before_hints};
 use crate::support::image_hints::{input_name, labeled_image_hint};
 
 impl CommandError {

@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use image_cloud_protocol::id::KeyId;
+
 use super::{
     CLUSTER_KEY_FILE, ClusterKeyBytes, HexClusterKey, KeyRingFile, MAX_KEYS, OLD_KEYS_FILE, SecretDirectory,
     SecretsError, UNKNOWN_CREATION_MS, cluster_key, import_error, read_cluster_key, retired_key_file,
 };
-use crate::id::KeyId;
 use crate::time::unix_millis;
 
 /// A complete key ring with changes that are not yet stored.

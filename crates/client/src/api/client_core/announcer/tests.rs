@@ -1,6 +1,6 @@
-use image_cloud_base::id::{RequestId, Term};
-use image_cloud_base::protocol::job::{EncryptionRequest, ImageJobKind};
-use image_cloud_base::protocol::status::{ElectedCoordinator, NodeState};
+use image_cloud_protocol::id::{RequestId, Term};
+use image_cloud_protocol::job::{EncryptionRequest, ImageJobKind};
+use image_cloud_protocol::status::{ElectedCoordinator, NodeState};
 
 use super::*;
 use crate::api::client_core::{CallKind, CallSpec, RetryRules};

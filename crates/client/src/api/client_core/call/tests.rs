@@ -1,8 +1,8 @@
 //! Steps a call through attempts on the nodes `a`, `b` and `c`.
 
-use image_cloud_base::id::{NodeId, RequestId};
-use image_cloud_base::protocol::job::{EncryptionRequest, ImageJobKind};
-use image_cloud_base::protocol::problem_details::ProblemDetails;
+use image_cloud_protocol::id::{NodeId, RequestId};
+use image_cloud_protocol::job::{EncryptionRequest, ImageJobKind};
+use image_cloud_protocol::problem_details::ProblemDetails;
 
 use super::*;
 use crate::api::client_core::budget::CALLS_PER_ATTEMPT;

@@ -1,5 +1,5 @@
-use image_cloud_base::protocol::load::ServiceTime;
-use image_cloud_base::protocol::placement::NodeReport;
+use image_cloud_protocol::load::ServiceTime;
+use image_cloud_protocol::placement::NodeReport;
 
 use super::*;
 use crate::api::client_core::health::EVIDENCE_TTL;

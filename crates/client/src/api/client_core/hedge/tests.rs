@@ -1,10 +1,10 @@
 //! Follows one photo on its way to laptop A, while laptop B is idle. Times are in milliseconds since it was sent.
 
-use image_cloud_base::id::{NodeId, RequestId};
-use image_cloud_base::protocol::job::{EncryptionRequest, ImageJobKind};
-use image_cloud_base::protocol::load::{ServiceTime, WorkReport};
-use image_cloud_base::protocol::placement::NodeReport;
-use image_cloud_base::protocol::upload_progress::UploadReport;
+use image_cloud_protocol::id::{NodeId, RequestId};
+use image_cloud_protocol::job::{EncryptionRequest, ImageJobKind};
+use image_cloud_protocol::load::{ServiceTime, WorkReport};
+use image_cloud_protocol::placement::NodeReport;
+use image_cloud_protocol::upload_progress::UploadReport;
 
 use super::*;
 use crate::api::client_core::next_action::Action;

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use image_cloud_base::time::MonotonicTime;
+use image_cloud_protocol::time::MonotonicTime;
 
 use crate::api::client_core::contact::Contact;
 use crate::api::client_core::health::JITTER;

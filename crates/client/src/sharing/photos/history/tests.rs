@@ -1,7 +1,7 @@
 //! Computers that write, exchange and crash in any order, with a cluster that is restored and loses blobs.
 
-use image_cloud_base::protocol::owner::MAX_RECORD_FOOTPRINT_BYTES;
-use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_protocol::owner::MAX_RECORD_FOOTPRINT_BYTES;
+use image_cloud_protocol::user::UnixMillis;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 

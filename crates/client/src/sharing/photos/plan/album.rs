@@ -5,9 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_image::PreviewKind;
+use image_cloud_protocol::id::{ImageId, UserId};
+use image_cloud_protocol::user::UnixMillis;
 
 use super::give::{Deliveries, Wish, delivery, number_of_other_routes};
 use super::{Cleaning, Difference, Planner, Target, Verdict, WithheldImage, WithheldReason};

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::rights::MAX_VIEWS;
+use image_cloud_protocol::id::{ImageId, UserId};
+use image_cloud_protocol::rights::MAX_VIEWS;
 
 use super::album::Member;
 use super::{AlbumChanges, Difference, LinkCopy, LinkUpdate, Planner, Verdict};

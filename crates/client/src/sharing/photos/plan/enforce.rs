@@ -1,6 +1,6 @@
 //! Plans to close the observed copies that are open in spite of a block.
 
-use image_cloud_base::id::ImageId;
+use image_cloud_protocol::id::ImageId;
 
 use super::Planner;
 use crate::sharing::photos::entry::Scope;

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::rights::ImageRightsAction;
+use image_cloud_protocol::id::{ImageId, UserId};
+use image_cloud_protocol::rights::ImageRightsAction;
 
 use super::{Change, Planner, Unmatched, Verdict, WithheldImage, WithheldReason};
 use crate::sharing::batch::stem;

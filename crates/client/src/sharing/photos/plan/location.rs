@@ -4,7 +4,7 @@
 //! release, or a command that kept the location. Those who already have such a copy keep it. Everyone else gets its
 //! *stand-in*, a copy of the same contents without the location.
 
-use image_cloud_base::id::ImageId;
+use image_cloud_protocol::id::ImageId;
 
 use super::give::Wish;
 use super::{Cleaning, Planner, Target};

@@ -24,8 +24,8 @@ mod work;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use image_cloud_base::id::UserId;
-use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_protocol::id::UserId;
+use image_cloud_protocol::user::UnixMillis;
 
 pub use self::album::AlbumChanges;
 pub use self::grant::ViewsChange;

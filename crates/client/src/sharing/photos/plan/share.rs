@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use image_cloud_base::id::{ImageId, UserId};
-use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_protocol::id::{ImageId, UserId};
+use image_cloud_protocol::user::UnixMillis;
 
 use super::give::{Deliveries, Wish, delivery};
 use super::{Cleaning, LinkCopy, LinkUpdate, Planner, Verdict, WithheldImage, WithheldReason};

@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use image_cloud_base::id::ImageId;
-use image_cloud_base::protocol::rights::ImageRightsAction;
-use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_protocol::id::ImageId;
+use image_cloud_protocol::rights::ImageRightsAction;
+use image_cloud_protocol::user::UnixMillis;
 
 use super::{Change, Planner, Unmatched};
 use crate::sharing::photos::entry::{Block, Contents, Entry, Scope};

@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use image_cloud_base::id::{ImageId, RequestId, UserId};
-use image_cloud_base::protocol::rights::{ImageRightsAction, UnwrappedAccessTerms, ViewBalance};
-use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_protocol::id::{ImageId, RequestId, UserId};
+use image_cloud_protocol::rights::{ImageRightsAction, UnwrappedAccessTerms, ViewBalance};
+use image_cloud_protocol::user::UnixMillis;
 
 use crate::keystore::{CatalogEntry, CopyLocation};
 use crate::sharing::Album;

@@ -1,9 +1,9 @@
 use std::net::TcpListener;
 
-use image_cloud_base::id::Term;
-use image_cloud_base::protocol::election::ElectionCause;
-use image_cloud_base::protocol::load::{AddedLoad, LoadParts, PlannedTransfer};
-use image_cloud_base::protocol::network_faults::NetworkLinkFault;
+use image_cloud_protocol::election::ElectionCause;
+use image_cloud_protocol::id::Term;
+use image_cloud_protocol::load::{AddedLoad, LoadParts, PlannedTransfer};
+use image_cloud_protocol::network_faults::NetworkLinkFault;
 
 use super::*;
 use crate::ClientSettings;

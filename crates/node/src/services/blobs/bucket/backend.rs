@@ -19,11 +19,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryFutureExt, TryStreamExt, stream};
-use image_cloud_base::protocol::blobs::{BlobChunk, BlobRef};
 use image_cloud_base::task::spawn_blocking;
 use image_cloud_base::time::now;
 use image_cloud_core::blob_lifecycle::{BlobInput, BlobInventory, BlobQuarantineTracker, RepairOutcome};
 use image_cloud_core::ledger::Ledger;
+use image_cloud_protocol::blobs::{BlobChunk, BlobRef};
 use parking_lot::Mutex;
 
 use super::gc::GcState;

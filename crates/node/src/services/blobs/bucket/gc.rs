@@ -17,15 +17,16 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
-use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
-use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::task::spawn_blocking;
-use image_cloud_base::time::{MonotonicTime, format_local, now, unix_millis};
+use image_cloud_base::time::{format_local, now, unix_millis};
 use image_cloud_core::blob_lifecycle::{
     BlobCopy, BlobGcAction, BlobInput, BlobInventory, BlobQuarantineTracker, CopyLocation, TIMER_INTERVAL,
     UnreferencedBlob,
 };
 use image_cloud_core::ledger::Ledger;
+use image_cloud_protocol::blobs::{BlobRef, FileHash};
+use image_cloud_protocol::time::MonotonicTime;
+use image_cloud_protocol::user::UnixMillis;
 use serde::{Deserialize, Serialize};
 
 use super::presence::{EARLIER_CLUSTER_TTL, PRESENCE_FILE, expiry};

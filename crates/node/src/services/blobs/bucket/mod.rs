@@ -32,11 +32,12 @@ use futures::future::{BoxFuture, ready};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use image_cloud_base::config::{BucketUrl, ConfigError};
-use image_cloud_base::id::ClusterId;
-use image_cloud_base::protocol::blobs::{BlobRef, CHUNK_BYTES, FileHash};
-use image_cloud_base::protocol::user::UnixMillis;
-use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::time::now;
 use image_cloud_core::blob_lifecycle::{BlobCopy, CopyLocation, TIMER_INTERVAL};
+use image_cloud_protocol::blobs::{BlobRef, CHUNK_BYTES, FileHash};
+use image_cloud_protocol::id::ClusterId;
+use image_cloud_protocol::time::MonotonicTime;
+use image_cloud_protocol::user::UnixMillis;
 use parking_lot::Mutex;
 use tokio::runtime::{self, Handle, Runtime};
 

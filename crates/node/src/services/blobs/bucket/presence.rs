@@ -20,10 +20,10 @@ use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
-use image_cloud_base::id::MemberId;
-use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::unix_millis;
 use image_cloud_core::blob_lifecycle::COLLECTION_INTERVAL;
+use image_cloud_protocol::id::MemberId;
+use image_cloud_protocol::user::UnixMillis;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 

@@ -7,7 +7,7 @@ use std::io::{self, ErrorKind};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
-use image_cloud_base::protocol::blobs::BlobRef;
+use image_cloud_protocol::blobs::BlobRef;
 use tokio::io::AsyncReadExt;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;

@@ -11,14 +11,14 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use image_cloud_base::fs::{Staging, create_private_directory, replace_file};
-use image_cloud_base::id::NodeId;
 use image_cloud_base::platform::fs::{remove_file, rename};
-use image_cloud_base::protocol::user::UnixMillis;
-use image_cloud_base::units::format::pluralize;
 use image_cloud_core::blob_lifecycle::{
     BlobCopy, BlobGcAction, BlobQuarantineTracker, QUARANTINE_PERIOD, UnreferencedBlob,
 };
 use image_cloud_core::ledger::WithdrawnBlobTable;
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::units::format::pluralize;
+use image_cloud_protocol::user::UnixMillis;
 
 use crate::services::blobs::BlobStore;
 use crate::services::blobs::backend::GcActions;
@@ -144,15 +144,15 @@ mod tests {
     use std::fs::File;
     use std::time::{Duration, UNIX_EPOCH};
 
-    use image_cloud_base::id::ClusterId;
-    use image_cloud_base::protocol::blobs::FileHash;
     use image_cloud_core::blob_lifecycle::CopyLocation;
+    use image_cloud_protocol::blobs::FileHash;
+    use image_cloud_protocol::id::ClusterId;
 
     use std::collections::BTreeSet;
 
-    use image_cloud_base::protocol::blobs::BlobRef;
     use image_cloud_base::time::unix_millis;
     use image_cloud_core::blob_lifecycle::{BlobClaims, BlobCollector, BlobInventory};
+    use image_cloud_protocol::blobs::BlobRef;
 
     use super::*;
     use crate::services::blobs::test_fixtures::{ALICE, BOB, NOW, TestLedger, blob, write_blob};

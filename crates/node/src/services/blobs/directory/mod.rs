@@ -18,11 +18,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use image_cloud_base::fs::create_private_directory;
-use image_cloud_base::id::{ClusterId, MemberId};
-use image_cloud_base::protocol::blobs::{BlobChunk, BlobRef};
 use image_cloud_base::task::spawn_blocking;
 use image_cloud_core::blob_lifecycle::{BlobInventory, BlobQuarantineTracker, RepairOutcome};
 use image_cloud_core::ledger::Ledger;
+use image_cloud_protocol::blobs::{BlobChunk, BlobRef};
+use image_cloud_protocol::id::{ClusterId, MemberId};
 use parking_lot::Mutex;
 
 use self::survey::DirectorySurvey;

@@ -6,9 +6,9 @@
 use std::time::Duration;
 
 use image_cloud_base::platform::fs::evict_from_cache;
-use image_cloud_base::protocol::user::UnixMillis;
 use image_cloud_base::time::{now, unix_millis};
 use image_cloud_core::blob_lifecycle::ScrubProgress;
+use image_cloud_protocol::user::UnixMillis;
 use tokio::time::sleep;
 
 use super::DirectoryBackend;

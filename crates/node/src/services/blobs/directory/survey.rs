@@ -11,10 +11,11 @@
 use std::io;
 use std::time::Duration;
 
-use image_cloud_base::id::NodeId;
-use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
-use image_cloud_base::time::{MonotonicTime, now};
+use image_cloud_base::time::now;
 use image_cloud_core::blob_lifecycle::BlobInput;
+use image_cloud_protocol::blobs::{BlobRef, FileHash};
+use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::time::MonotonicTime;
 
 use crate::services::blobs::backend::SurveyRequest;
 use crate::services::blobs::layout::{BlobDirectory, DirectoryStamp};
@@ -137,8 +138,8 @@ mod tests {
     use std::collections::BTreeSet;
     use std::fs;
 
-    use image_cloud_base::id::MemberId;
     use image_cloud_core::blob_lifecycle::RepairOutcome;
+    use image_cloud_protocol::id::MemberId;
 
     use super::*;
     use crate::services::BlobStore;

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
-use image_cloud_base::id::NodeId;
 use image_cloud_client::Cluster;
 use image_cloud_client::observe::{ClusterOverview, NodeOverview};
+use image_cloud_protocol::id::NodeId;
 use tokio::time::timeout;
 
 /// Keeps `client status` fast. The query asks for cached values, so only a hung node takes longer.

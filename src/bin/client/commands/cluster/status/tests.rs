@@ -1,12 +1,12 @@
 //! Tests for the status table: rows for reachable, unreachable and unqueried nodes, plus the heading and footer.
 
 use image_cloud_base::cli::ShellSyntax;
-use image_cloud_base::id::{LogPosition, NodeId, NodeLoad, Term};
-use image_cloud_base::protocol::cluster_version::ClusterVersion;
-use image_cloud_base::protocol::load::{AddedLoad, LoadParts, PlannedTransfer};
-use image_cloud_base::protocol::network_faults::NetworkLinkFault;
-use image_cloud_base::protocol::status::{PeerStatus, RaftRole, StaleData};
 use image_cloud_client::NodeStatusResult;
+use image_cloud_protocol::cluster_version::ClusterVersion;
+use image_cloud_protocol::id::{LogPosition, NodeId, NodeLoad, Term};
+use image_cloud_protocol::load::{AddedLoad, LoadParts, PlannedTransfer};
+use image_cloud_protocol::network_faults::NetworkLinkFault;
+use image_cloud_protocol::status::{PeerStatus, RaftRole, StaleData};
 
 use super::*;
 use crate::support::test_fixtures::{reachable_report, table_rows, unreachable_report};

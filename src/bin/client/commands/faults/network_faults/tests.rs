@@ -1,6 +1,6 @@
 //! Tests for node group parsing and link faults.
 
-use image_cloud_base::protocol::network_faults::NetworkLinkFault;
+use image_cloud_protocol::network_faults::NetworkLinkFault;
 
 use super::*;
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use image_cloud_base::id::ClusterId;
-use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
+use image_cloud_protocol::blobs::{BlobRef, FileHash};
+use image_cloud_protocol::id::ClusterId;
 
 use super::super::Bucket;
 use super::super::writer::PART_BYTES;

@@ -23,7 +23,7 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use image_cloud_base::config::{BucketUrl, parse_base_url};
-use image_cloud_base::protocol::user::UnixMillis;
+use image_cloud_protocol::user::UnixMillis;
 use object_store::aws::{AmazonS3Builder, Checksum};
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use image_cloud_base::id::ClusterId;
-use image_cloud_base::protocol::blobs::{BlobRef, FileHash};
+use image_cloud_protocol::blobs::{BlobRef, FileHash};
+use image_cloud_protocol::id::ClusterId;
 use object_store::memory::InMemory;
 
 use super::super::Bucket;
