@@ -90,6 +90,11 @@ impl Cluster {
         self.shared.driver.core().link_status(now())
     }
 
+    #[doc(hidden)]
+    pub fn settings(&self) -> &ClientSettings {
+        &self.shared.settings
+    }
+
     /// Returns how many image jobs a program can usefully keep open: two per known worker, but from 4 to 16, to bound
     /// memory.
     pub fn batch_size(&self) -> usize {

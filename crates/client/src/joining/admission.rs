@@ -76,7 +76,7 @@ async fn request_admission(
         wait_ms: None,
     };
     let own_url = selected.config.url(node);
-    let mut settings = ClientSettings::clone(&connect(selected)?.shared.settings);
+    let mut settings = connect(selected)?.settings().clone();
     settings.request_deadline = request.catch_up_timeout() + MEMBERSHIP_CHANGE_TIMEOUT;
     settings.nodes.retain(|other| other.url != own_url);
     let cluster = Cluster::new(settings)?;

@@ -9,7 +9,6 @@ use image_cloud_base::config::secrets::SecretsError;
 /// The readable records of a directory, and the first error. With both, a command can revoke the permissions in the
 /// readable records before it reports a damaged one.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Records<T> {
     pub readable: Vec<T>,
     /// Why the first unreadable record cannot be read.

@@ -117,7 +117,7 @@ fn save_image(
     }
     if let Some(metadata) = metadata {
         // Failing to cache the preview does not fail the download.
-        let _ = session.identity.save_offered_metadata(offer.image, &metadata);
+        let _ = session.previews().save_offered_metadata(offer.image, &metadata);
     }
     Ok(output.finish(path)?)
 }

@@ -35,38 +35,34 @@ pub struct StoredAlbum {
     pub others_error: Option<SecretsError>,
 }
 
-impl UserIdentity {
+/// The album records in a user's key directory.
+pub struct AlbumStore<'a>(pub &'a UserIdentity);
+
+impl AlbumStore<'_> {
     /// Takes an exclusive file lock on the albums, unless another holder has it. Dropping the file releases it.
     pub(in crate::sharing) fn try_lock_albums(&self) -> Result<Option<File>, SecretsError> {
-        self.directory.child(ALBUMS_DIRECTORY)?.try_lock()
+        self.0.directory.child(ALBUMS_DIRECTORY)?.try_lock()
     }
 
-    /// Returns the user's albums, sorted by name.
-    pub fn albums(&self) -> Result<Vec<Album>, SecretsError> {
-        self.readable_albums().all()
-    }
-
-    /// Returns the albums that can be read, along with the first error.
-    #[doc(hidden)]
+    /// Returns the albums that can be read, sorted by name, along with the first error.
     pub fn readable_albums(&self) -> Records<Album> {
         let Records { readable, error } = self.album_records();
         Records { readable: readable.into_iter().map(|record| record.album).collect(), error }
     }
 
-    #[doc(hidden)]
     pub fn readable_album(&self, name: &str) -> Option<Album> {
         self.find_album(name).ok().filter(|stored| stored.exists).map(|stored| stored.record.album)
     }
 
     /// Returns the readable tombstones.
     pub(in crate::sharing) fn deleted_album_records(&self) -> Vec<AlbumRecord> {
-        let names = self.record_names(ALBUMS_DIRECTORY).unwrap_or_default();
+        let names = self.0.record_names(ALBUMS_DIRECTORY).unwrap_or_default();
         let tombstones = names.iter().filter(|name| name.ends_with(DELETED_SUFFIX));
         tombstones.filter_map(|name| self.read_album_record(name).ok()?).collect()
     }
 
     pub(in crate::sharing) fn album_records(&self) -> Records<AlbumRecord> {
-        let names = match self.record_names(ALBUMS_DIRECTORY) {
+        let names = match self.0.record_names(ALBUMS_DIRECTORY) {
             Ok(names) => names,
             Err(error) => return Records::from_iter([Err(error)]),
         };
@@ -77,7 +73,7 @@ impl UserIdentity {
     }
 
     fn read_album_record(&self, file_name: &str) -> Result<Option<AlbumRecord>, SecretsError> {
-        let path = self.directory.path(ALBUMS_DIRECTORY).join(file_name);
+        let path = self.0.directory.path(ALBUMS_DIRECTORY).join(file_name);
         read_record(&path, "album record", |json| {
             let record = parse_album_record(json)?;
             let name = &record.album.name;
@@ -104,15 +100,18 @@ impl UserIdentity {
     /// Turns an album's file into a tombstone. This is the last step of an edit that deletes the album, after all of
     /// its access has been revoked.
     pub(super) fn mark_album_deleted(&self, name: &str) -> Result<(), SecretsError> {
-        self.directory.child(ALBUMS_DIRECTORY)?.rename(&album_file_name(name), &tombstone_file_name(name))
+        self.0.directory.child(ALBUMS_DIRECTORY)?.rename(&album_file_name(name), &tombstone_file_name(name))
     }
 
     pub(in crate::sharing) fn save_album_record(&self, record: &AlbumRecord) -> Result<(), SecretsError> {
-        self.directory.child(ALBUMS_DIRECTORY)?.write(&album_file_name(&record.album.name), &album_record_json(record))
+        self.0
+            .directory
+            .child(ALBUMS_DIRECTORY)?
+            .write(&album_file_name(&record.album.name), &album_record_json(record))
     }
 
     pub(in crate::sharing) fn direct_shares(&self) -> Result<BTreeSet<Access>, SecretsError> {
-        let path = self.directory.path(ALBUMS_DIRECTORY).join(DIRECT_SHARES_FILE);
+        let path = self.0.directory.path(ALBUMS_DIRECTORY).join(DIRECT_SHARES_FILE);
         let shares = read_record(&path, "list of direct shares", |json| serde_json::from_str(json).ok())?;
         Ok(shares.unwrap_or_default())
     }
@@ -125,7 +124,7 @@ impl UserIdentity {
         number: u64,
         id: UserId,
     ) -> Result<(), SecretsError> {
-        self.directory.child(LINK_IDS_DIRECTORY)?.write(&link_id_file(album, number), &id.to_string())
+        self.0.directory.child(LINK_IDS_DIRECTORY)?.write(&link_id_file(album, number), &id.to_string())
     }
 
     /// Returns whether the share link with this number and ID belongs to the album.
@@ -136,7 +135,7 @@ impl UserIdentity {
         if !album.links.contains_key(&number) {
             return Ok(false);
         }
-        let path = self.directory.path(LINK_IDS_DIRECTORY).join(link_id_file(album, number));
+        let path = self.0.directory.path(LINK_IDS_DIRECTORY).join(link_id_file(album, number));
         match read_record(&path, "album link record", |text| text.trim().parse::<UserId>().ok())? {
             Some(recorded) => Ok(recorded == id),
             None => {
@@ -230,12 +229,14 @@ mod tests {
     #[test]
     fn albums_are_sorted_without_case_and_found_by_exact_name_first() {
         let directory = tempfile::tempdir().unwrap();
-        let alice = new_identity(&directory);
+        let identity = new_identity(&directory);
+        let alice = AlbumStore(&identity);
         for name in ["Zoo", "trip", "beach", "Trip", "City"] {
             let album = Album { name: name.to_owned(), ..Album::default() };
             alice.save_album_record(&AlbumRecord { album, state: AlbumState::default() }).unwrap();
         }
-        let names: Vec<String> = alice.albums().unwrap().iter().map(|album| album.name.to_lowercase()).collect();
+        let names: Vec<String> =
+            alice.readable_albums().readable.iter().map(|album| album.name.to_lowercase()).collect();
         assert_eq!(names, ["beach", "city", "trip", "trip", "zoo"]);
         let found = ["trip", "Trip", "zoo"].map(|name| alice.find_album(name).unwrap().record.album.name);
         assert_eq!(found, ["trip", "Trip", "Zoo"]);
@@ -244,7 +245,8 @@ mod tests {
     #[test]
     fn listed_number_belongs_to_the_first_link_that_claims_it() {
         let directory = tempfile::tempdir().unwrap();
-        let alice = new_identity(&directory);
+        let identity = new_identity(&directory);
+        let alice = AlbumStore(&identity);
         let mut album = Album::default();
         album.links.extend([7, 8].map(|number| (number, AlbumLink { views: None, pictures: Default::default() })));
         let claim = |(number, id): (u64, u8)| alice.claim_link_for_album(&album, number, UserId([id; 32])).unwrap();

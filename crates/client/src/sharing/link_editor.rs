@@ -324,7 +324,7 @@ impl ShareLinkEditor<'_> {
         let blob = session.cluster.upload_blob(session.signer(), key.seal(contents).into()).await?;
         // Save the owner's preview now, because there is no local file from which the gallery could generate it later.
         let preview = PreviewMetadata::default().with_thumbnail(copy.thumbnail(PreviewKind::Sharp));
-        session.identity.save_owner_preview(image, &preview)?;
+        session.previews().save_owner_preview(image, &preview)?;
 
         let name = copy.name().to_owned();
         let header_base64 = BASE64_STANDARD.encode(header.as_bytes());

@@ -85,13 +85,14 @@ use std::time::Duration;
 
 pub use access::{ClosedPhoto, OpenPhoto, RevokeOutcome};
 pub use album_record::{Album, AlbumLink};
+pub use album_store::AlbumStore;
 pub use error::SharingError;
 pub use inbox::{DecryptedInboxItem, UploadedBlob};
 pub use lease::{LeaseBatch, ReturnBatch, ViewLeaseReceipt};
 pub use link_editor::{CommittedShareLink, ShareLinkEditor, ShareLinkLimits};
 pub use link_image::{LinkImageWarning, ShareLinkImageCopy};
-pub use preview::PreviewMetadata;
 pub(crate) use preview::metadata_offset;
+pub use preview::{PreviewCache, PreviewMetadata};
 pub use registration::{RegistrationOptions, check_registration, join, register};
 pub use remove_grantee::RemovedGrantee;
 pub use seal::{ShareOptions, seal_on_node};
@@ -179,6 +180,16 @@ impl UserSession {
 
     pub fn signer(&self) -> &UserRequestSigner {
         self.identity.signer()
+    }
+
+    #[doc(hidden)]
+    pub fn album_store(&self) -> AlbumStore<'_> {
+        AlbumStore(&self.identity)
+    }
+
+    #[doc(hidden)]
+    pub fn previews(&self) -> PreviewCache<'_> {
+        PreviewCache(&self.identity)
     }
 
     /// Resolves a name or ID to a user ID. An ID is returned without contacting the cluster.

@@ -110,7 +110,10 @@ pub(crate) fn metadata_offset(sealed_size: u64) -> u64 {
     sealed_size + BlobKey::TAG_BYTES
 }
 
-impl UserIdentity {
+/// The previews in a user's key directory.
+pub struct PreviewCache<'a>(pub &'a UserIdentity);
+
+impl PreviewCache<'_> {
     /// Caches an image's preview metadata on disk, sealed with the user's key.
     pub fn save_preview_metadata(&self, image: ImageId, metadata: &PreviewMetadata) -> Result<(), SecretsError> {
         self.write_metadata(RECIPIENT_PREVIEWS_DIRECTORY, image, metadata)
@@ -141,17 +144,17 @@ impl UserIdentity {
 
     fn write_metadata(&self, directory: &str, image: ImageId, metadata: &PreviewMetadata) -> Result<(), SecretsError> {
         // Each image gets its own key. The image's ID stands in for the file hash from which a key is usually derived.
-        let key = BlobKey::derive(self.signer().secret(), &FileHash(image.0));
+        let key = BlobKey::derive(self.0.signer().secret(), &FileHash(image.0));
         let sealed = metadata.seal(&key);
-        self.directory.child(directory)?.write(&image.to_string(), &BASE64_STANDARD.encode(sealed))
+        self.0.directory.child(directory)?.write(&image.to_string(), &BASE64_STANDARD.encode(sealed))
     }
 
     fn read_metadata(&self, directory: &str, image: ImageId) -> Option<PreviewMetadata> {
-        let path = self.directory.path(directory).join(image.to_string());
+        let path = self.0.directory.path(directory).join(image.to_string());
         let text = fs::read_to_string(path).ok()?;
         let sealed = BASE64_STANDARD.decode(text.trim()).ok()?;
         // The user may have rotated their keys since the file was written, so try each of them.
-        let mut keys = self.secrets().map(|secret| BlobKey::derive(secret, &FileHash(image.0)));
+        let mut keys = self.0.secrets().map(|secret| BlobKey::derive(secret, &FileHash(image.0)));
         keys.find_map(|key| PreviewMetadata::open(&sealed, &key))
     }
 }
@@ -169,7 +172,7 @@ impl UserSession {
         sealed_size: u64,
         blob: &OfferBlob,
     ) -> Result<Option<PreviewMetadata>, SharingError> {
-        if let Some(cached) = self.identity.preview_metadata(image) {
+        if let Some(cached) = self.previews().preview_metadata(image) {
             return Ok(Some(cached));
         }
         self.download_preview_metadata(item_number, image, sealed_size, blob).await
@@ -199,7 +202,7 @@ impl UserSession {
         let Ok(sealed) = read_result else { return Ok(None) };
         let metadata = PreviewMetadata::open(&sealed, &key);
         if let Some(metadata) = &metadata {
-            self.identity.save_offered_metadata(image, metadata)?;
+            self.previews().save_offered_metadata(image, metadata)?;
         }
         Ok(metadata)
     }
@@ -224,17 +227,20 @@ mod tests {
         let mut alice = store.prepare(cluster, "alice", None, &|_| unreachable!()).unwrap();
         alice.finish_registration(alice.user()).unwrap();
         let (cat, dog) = (ImageId([1; 32]), ImageId([2; 32]));
-        alice.save_preview_metadata(cat, &named("blurred.jpg")).unwrap();
-        alice.save_owner_preview(cat, &named("sharp.jpg")).unwrap();
-        assert_eq!(alice.preview_metadata(cat), Some(named("blurred.jpg")));
+        PreviewCache(&alice).save_preview_metadata(cat, &named("blurred.jpg")).unwrap();
+        PreviewCache(&alice).save_owner_preview(cat, &named("sharp.jpg")).unwrap();
+        assert_eq!(PreviewCache(&alice).preview_metadata(cat), Some(named("blurred.jpg")));
 
         fs::remove_dir_all(alice.directory.path(RECIPIENT_PREVIEWS_DIRECTORY)).unwrap();
-        alice.save_preview_metadata(dog, &named("dog.jpg")).unwrap();
+        PreviewCache(&alice).save_preview_metadata(dog, &named("dog.jpg")).unwrap();
         alice.prepare_rotation().unwrap();
         alice.finish_rotation().unwrap();
         let alice = store.load(cluster, "alice", &|_| unreachable!()).unwrap();
-        assert_eq!([cat, dog].map(|image| alice.preview_metadata(image)), [None, Some(named("dog.jpg"))]);
-        assert_eq!([cat, dog].map(|image| alice.owner_preview(image)), [Some(named("sharp.jpg")), None]);
+        assert_eq!(
+            [cat, dog].map(|image| PreviewCache(&alice).preview_metadata(image)),
+            [None, Some(named("dog.jpg"))]
+        );
+        assert_eq!([cat, dog].map(|image| PreviewCache(&alice).owner_preview(image)), [Some(named("sharp.jpg")), None]);
     }
 
     #[test]

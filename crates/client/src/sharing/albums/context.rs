@@ -31,7 +31,7 @@ impl<'a> AlbumContext<'a> {
         new_users: Vec<User>,
     ) -> Result<AlbumContext<'a>, ShareError> {
         let session = sharer.session;
-        photos.note_damage(session.identity.direct_shares().err());
+        photos.note_damage(session.album_store().direct_shares().err());
         let mut users = new_users;
         for name in record.album.readers.keys().chain(&record.state.former_recipients) {
             // A user may no longer exist, e.g. after a restore.
@@ -126,7 +126,7 @@ impl<'a> AlbumContext<'a> {
             photos.read(|_, world| world.links.iter().map(|(id, link)| (*id, link.number)).collect());
         for (id, number) in links {
             let is_recorded = record.state.links.contains_key(&id) || record.state.former_links.contains(&id);
-            if !is_recorded && photos.session.identity.claim_link_for_album(&record.album, number, id)? {
+            if !is_recorded && photos.session.album_store().claim_link_for_album(&record.album, number, id)? {
                 let views = record.album.links.get(&number).and_then(|listed| listed.views);
                 let copies = self.match_copies(record, id).await?;
                 record.state.links.insert(id, LinkState { views, copies, ..LinkState::default() });

@@ -36,7 +36,7 @@ impl UserSession {
     pub async fn album_status(&self, name: &str, limits: &ImageSizeLimits) -> Result<AlbumStatus, ShareError> {
         let request = &ShareRequest { limits: limits.clone(), ..ShareRequest::default() };
         let sharer = Sharer::new(self, request, &|_event| ());
-        let stored = self.identity.find_album(name)?;
+        let stored = self.album_store().find_album(name)?;
         let photos = Photos::open(self, limits).await?;
         photos.note_damage(stored.others_error);
         let mut context = AlbumContext::load(&sharer, &photos, (stored.record, stored.exists), Vec::new()).await?;

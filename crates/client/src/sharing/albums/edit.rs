@@ -85,7 +85,7 @@ impl UserSession {
             ..ShareRequest::default()
         };
         let _lock = Sharer::new(self, &request, on_event).wait_for_other_commands().await?;
-        let stored = self.identity.find_album(name)?;
+        let stored = self.album_store().find_album(name)?;
         let no_such_album = || ShareError::NoSuchAlbum { album: name.to_owned() };
         if !stored.exists && edit.add.is_empty() && !edit.delete {
             return Err(no_such_album());
@@ -213,7 +213,7 @@ impl<'a> AlbumContext<'a> {
         self.warn_about_other_links(&removals.changes);
         self.execution.give_all(&plan).await?;
         if deletes {
-            sharer.session.identity.mark_album_deleted(&self.record().album.name)?;
+            sharer.session.album_store().mark_album_deleted(&self.record().album.name)?;
             sharer.report_removal(AlbumRemoval::Album);
         }
         Ok(())

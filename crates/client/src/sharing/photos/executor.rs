@@ -26,6 +26,7 @@ use super::warning::RecordWarning;
 use super::world::{Holder, Input, Link, World};
 use crate::api::{ClientError, new_request_id};
 use crate::keystore::CatalogEntry;
+use crate::sharing::AlbumStore;
 use crate::sharing::owned_images::is_unusable;
 use crate::sharing::{DecryptedShareLink, SharingError, UserSession};
 
@@ -89,9 +90,9 @@ impl<'a> Photos<'a> {
         let (log, damage) = PhotoLog::open(&identity.directory);
         let world = World {
             now,
-            albums: identity.album_records().readable,
-            deleted_albums: identity.deleted_album_records(),
-            direct_shares: identity.direct_shares().unwrap_or_default(),
+            albums: AlbumStore(identity).album_records().readable,
+            deleted_albums: AlbumStore(identity).deleted_album_records(),
+            direct_shares: AlbumStore(identity).direct_shares().unwrap_or_default(),
             ..World::default()
         };
         let state = Mutex::new(State {

@@ -12,6 +12,7 @@ use image_cloud_protocol::user::UnixMillis;
 
 use super::{Execution, ImageSource, ShareError, ShareWarning, SharedImage, blocking};
 use crate::keystore::{CatalogEntry, CopyLocation};
+use crate::sharing::PreviewCache;
 use crate::sharing::output_file::OutputDestination;
 use crate::sharing::photos::entry::{Contents, Entry};
 use crate::sharing::photos::plan::{Cleaning, GiftUpdate, Plan};
@@ -131,8 +132,8 @@ impl Execution<'_> {
         report.input = self.label(cleaning.input, None).unwrap_or_else(|| path.display().to_string());
         self.just_encrypted.lock().insert(cleaned.image, report);
         let identity = &photos.session.identity;
-        if let Some(metadata) = identity.preview_metadata(image) {
-            identity.save_preview_metadata(cleaned.image, &metadata)?;
+        if let Some(metadata) = PreviewCache(identity).preview_metadata(image) {
+            PreviewCache(identity).save_preview_metadata(cleaned.image, &metadata)?;
         }
         Ok(cleaned.image)
     }

@@ -180,7 +180,7 @@ impl<'a> Execution<'a> {
     }
 
     pub fn save_album(&self, record: AlbumRecord) -> Result<(), ShareError> {
-        let result = self.photos.session.identity.save_album_record(&record);
+        let result = self.photos.session.album_store().save_album_record(&record);
         self.photos.update(|world| {
             world.albums.retain(|other| other.album.name != record.album.name);
             world.albums.push(record.clone());

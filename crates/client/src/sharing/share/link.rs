@@ -174,7 +174,7 @@ impl Execution<'_> {
         result?;
         let album = self.album.lock().clone();
         if let Some(mut record) = album {
-            photos.session.identity.save_album_link_id(&record.album, link.number, id)?;
+            photos.session.album_store().save_album_link_id(&record.album, link.number, id)?;
             record.list_link(link.number, id);
             self.save_album(record)?;
         }

@@ -137,7 +137,7 @@ impl<'a> Sharer<'a> {
     pub async fn wait_for_other_commands(&self) -> Result<File, ShareError> {
         let mut has_warned = false;
         loop {
-            if let Some(lock) = self.session.identity.try_lock_albums()? {
+            if let Some(lock) = self.session.album_store().try_lock_albums()? {
                 return Ok(lock);
             }
             if !std::mem::replace(&mut has_warned, true) {

@@ -8,6 +8,7 @@ use image_cloud_protocol::inbox::InboxRequest;
 use super::error::quote;
 use super::upload::Storage;
 use super::{Execution, SentOffer, ShareError, ShareWarning, SharedImage, blocking};
+use crate::sharing::PreviewCache;
 use crate::sharing::photos::plan::{Delivery, GiftUpdate, Target};
 use crate::sharing::photos::step::Step;
 use crate::sharing::{PreviewMetadata, SealedImageFile, SharingError};
@@ -116,8 +117,10 @@ impl Execution<'_> {
         let image = file.image;
         let identity = &self.photos.session.identity;
         let album = self.album.lock().as_ref().map(|record| record.album.name.clone());
-        let cached =
-            album.as_ref().and_then(|_| identity.preview_metadata(image)).filter(|cached| cached.album == album);
+        let cached = album
+            .as_ref()
+            .and_then(|_| PreviewCache(identity).preview_metadata(image))
+            .filter(|cached| cached.album == album);
         let name = Some(self.photos.name(image));
         let preview = cached.and_then(|cached| cached.preview);
         let metadata = PreviewMetadata { name, album, preview, ..PreviewMetadata::default() };
@@ -131,7 +134,7 @@ impl Execution<'_> {
         let limits = self.sharer.request.limits.clone();
         let metadata = blocking(move || metadata.with_preview(&original, kind, &limits)).await;
         if metadata.album.is_some() && metadata.preview.is_some() {
-            identity.save_preview_metadata(image, &metadata)?;
+            PreviewCache(identity).save_preview_metadata(image, &metadata)?;
         }
         Ok(metadata)
     }

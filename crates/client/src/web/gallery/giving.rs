@@ -113,7 +113,7 @@ pub async fn edit_album(
     Json(AlbumRequest { name, terms, remove, delete, is_new }): Json<AlbumRequest>,
 ) -> JsonResult<Report> {
     let name = parse_display_name(&name).map_err(ErrorBadRequest)?;
-    if is_new && gallery.session.identity.readable_album(&name).is_some() {
+    if is_new && gallery.session.album_store().readable_album(&name).is_some() {
         return Err(text_error(format!(
             "the album {name} already exists; hint: enter its name again to see who has it"
         )));

@@ -21,7 +21,7 @@ pub async fn received_preview(
     gallery: Data<GalleryAppState>,
     Query(ImagePreviewUrlQuery { image }): Query<ImagePreviewUrlQuery>,
 ) -> Json<PreviewMetadata> {
-    Json(gallery.session.identity.preview_metadata(image).unwrap_or_default())
+    Json(gallery.session.previews().preview_metadata(image).unwrap_or_default())
 }
 
 #[derive(Deserialize)]
@@ -56,7 +56,7 @@ pub async fn owned_preview(
     Query(ImagePreviewUrlQuery { image }): Query<ImagePreviewUrlQuery>,
 ) -> JsonResult<PreviewMetadata> {
     let session = &gallery.session;
-    if let Some(cached) = session.identity.owner_preview(image) {
+    if let Some(cached) = session.previews().owner_preview(image) {
         return Ok(Json(cached));
     }
     // Decode one image at a time, since each takes a CPU core and memory for the full bitmap.
@@ -66,7 +66,7 @@ pub async fn owned_preview(
     let task = web::block(move || {
         let metadata = PreviewMetadata::default().with_preview(&original, PreviewKind::Sharp, &task_gallery.limits);
         // Best effort: if caching fails, the preview is regenerated on the next page load.
-        let _ = task_gallery.session.identity.save_owner_preview(image, &metadata);
+        let _ = task_gallery.session.previews().save_owner_preview(image, &metadata);
         metadata
     });
     Ok(Json(task.await?))

@@ -142,7 +142,7 @@ async fn query_received_file(
             _ => return Err(api_error(error)),
         },
     };
-    let metadata = session.identity.preview_metadata(file.image).unwrap_or_default();
+    let metadata = session.previews().preview_metadata(file.image).unwrap_or_default();
     // The list needs to know only that there is a thumbnail.
     let metadata = PreviewMetadata { preview: metadata.preview.as_ref().map(|_| String::new()), ..metadata };
     Ok(Some(ReceivedFile { image: file.image, file_name, modified_at, rights, metadata }))

@@ -133,7 +133,7 @@ pub async fn run(
 
     let session = user.open(target).await?;
     let Some(name) = name else { return list_albums(&session, output, target) };
-    let existing = session.identity.readable_album(&name);
+    let existing = session.album_store().readable_album(&name);
     if !is_edit {
         return show_album(&name, existing, &session, output, target).await;
     }
@@ -238,7 +238,7 @@ fn list_albums(
     output: OutputFormat,
     target: &ClusterConnectionArguments,
 ) -> Result<(), CommandError> {
-    let albums = session.identity.readable_albums();
+    let albums = session.album_store().readable_albums();
     // If all albums are unreadable, printing "No albums" would be wrong.
     let are_all_unreadable = albums.error.is_some() && albums.readable.is_empty();
     if !are_all_unreadable {
