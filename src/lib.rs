@@ -120,19 +120,20 @@ pub use image_cloud_protocol::status::{ElectedCoordinator, NodeState, NodeStatus
 
 // Sharing.
 pub use image_cloud_base::config::secrets::{Passphrase, SecretsError};
-pub use image_cloud_client::connect::ConnectError;
+pub use image_cloud_client::SealedImageFile;
 pub use image_cloud_client::keystore::{KeyStore, PassphrasePrompt, ViewLeaseError};
-pub use image_cloud_client::p2p::{DownloadProgressFn, IncomingOffer, P2pHttpClients, P2pTransferError, fetch};
-pub use image_cloud_client::sharing::albums::AlbumEdit;
-pub use image_cloud_client::sharing::output_file::{OutputDestination, OutputWriteError, OverwritePolicy};
-pub use image_cloud_client::sharing::photos::{WithheldImage, WithheldReason};
-pub use image_cloud_client::sharing::{
+pub use image_cloud_protocol::id::{ImageId, UserId};
+pub use image_cloud_sharing::albums::AlbumEdit;
+pub use image_cloud_sharing::connect::ConnectError;
+pub use image_cloud_sharing::output_file::{OutputDestination, OutputWriteError, OverwritePolicy};
+pub use image_cloud_sharing::p2p::{DownloadProgressFn, IncomingOffer, P2pHttpClients, P2pTransferError, fetch};
+pub use image_cloud_sharing::photos::{WithheldImage, WithheldReason};
+pub use image_cloud_sharing::{
     AlbumRemoval, ClosedPhoto, ClusterStorage, ImageSource, LinkChange, LinkRecipient, OpenPhoto, OpenedImage,
-    RegistrationOptions, RevokeOutcome, SealedImageFile, SentOffer, ShareError, ShareEvent, ShareEventFn, ShareFailure,
+    RegistrationOptions, RevokeOutcome, SentOffer, ShareError, ShareEvent, ShareEventFn, ShareFailure,
     ShareLinkOptions, ShareOptions, ShareOutcome, ShareRequest, ShareWarning, SharedImage, SharedLink, SharingError,
     UserSession, register,
 };
-pub use image_cloud_protocol::id::{ImageId, UserId};
 
 // Local image processing.
 pub use image_cloud_image::{

@@ -6,6 +6,7 @@ pub use image_cloud_base::config::secrets::{
 };
 pub use image_cloud_base::config::{ClusterConfig, TextEncodingError};
 pub use image_cloud_base::identity::{BlobKey, UserPrivateKeys, ViewKey};
+pub use image_cloud_client::ImageAuditReport;
 pub use image_cloud_client::api::{
     BackupArchiveDownload, BackupDownload, KvLookupResult, NodeRestartOutcome, RemainingVoters, RunningNode,
     UserRequestSigner,
@@ -13,12 +14,6 @@ pub use image_cloud_client::api::{
 pub use image_cloud_client::jobs::{ImageOwnershipTerms, JobAttempt, JobPlacementSource};
 pub use image_cloud_client::keystore::{AdministeredCluster, CatalogEntry, OriginalImageHash, UserIdentity};
 pub use image_cloud_client::observe::{ClusterUpgradeStatus, NodeOverview};
-pub use image_cloud_client::sharing::audit::ImageAuditReport;
-pub use image_cloud_client::sharing::output_file::PendingOutputWriter;
-pub use image_cloud_client::sharing::{
-    CreatedShareLink, DecryptedInboxItem, DecryptedShareLink, LinkImageWarning, PreparedImageView, PreviewMetadata,
-    SavedImageView, ShareLinkEditor, ShareLinkImageCopy, ShareLinkLimits, UploadedBlob, UserNames, ViewLeaseReceipt,
-};
 pub use image_cloud_image::{ImageAccessTerms, PublicSealHeader, SealedImageHeader};
 pub use image_cloud_protocol::address::HostAndPort;
 pub use image_cloud_protocol::blobs::{BlobRef, BlobStatus, FileHash, LostShare, LostShareList, OfferBlob};
@@ -55,3 +50,8 @@ pub use image_cloud_protocol::status::{
     StaleData,
 };
 pub use image_cloud_protocol::user::{BodyHash, PublicKey, User, UserPublicKeys};
+pub use image_cloud_sharing::output_file::PendingOutputWriter;
+pub use image_cloud_sharing::{
+    CreatedShareLink, DecryptedInboxItem, DecryptedShareLink, LinkImageWarning, PreparedImageView, PreviewMetadata,
+    SavedImageView, ShareLinkEditor, ShareLinkImageCopy, ShareLinkLimits, UploadedBlob, UserNames, ViewLeaseReceipt,
+};

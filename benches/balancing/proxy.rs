@@ -4,7 +4,7 @@ use std::fs;
 use std::net::SocketAddr;
 use std::process::{Child, Command};
 
-use image_cloud_client::node_runner::find_free_addresses;
+use image_cloud_admin::node_runner::find_free_addresses;
 use image_cloud_protocol::job::route;
 use testkit::{TestCluster, wait_for};
 

@@ -24,12 +24,12 @@ use futures::stream;
 use image_cloud_base::config::secrets::{CertificateAuthority, CertificateValidity, NodeTlsCredentials};
 use image_cloud_base::time::{now, unix_millis};
 use image_cloud_client::keystore::KeyStore;
-use image_cloud_client::sharing::UserSession;
 use image_cloud_client::{ClientSettings, Cluster, SealedImageFile};
 use image_cloud_image::ImageSizeLimits;
 use image_cloud_node::http::{ServerCertificate, server_config};
 use image_cloud_protocol::id::NodeId;
 use image_cloud_protocol::inbox::{InboxRequest, UserPresence};
+use image_cloud_sharing::UserSession;
 use testkit::program::{Process, Program, quote};
 use testkit::{TestCluster, test_png, wait_for};
 

@@ -5,10 +5,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use image_cloud_base::time::format_local;
-use image_cloud_client::sharing::albums::AlbumEdit;
-use image_cloud_client::sharing::{ImageSource, LinkChange};
 use image_cloud_image::ImageSizeLimits;
 use image_cloud_protocol::rights::ViewBalance;
+use image_cloud_sharing::albums::AlbumEdit;
+use image_cloud_sharing::{ImageSource, LinkChange};
 use serde_json::{Value, json};
 use testkit::share_link::{ShareLinkClient, remaining_views};
 use testkit::{SharingFixture, test_png};

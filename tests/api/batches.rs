@@ -1,5 +1,5 @@
 //! Commands that take several images, end to end. The plan, the names and the runner have generated tests in
-//! `crates/client/src/sharing/batch/`.
+//! `crates/sharing/src/batch/`.
 
 mod identity;
 mod validity;
@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use image_cloud_base::config::secrets::SecretDirectory;
-use image_cloud_client::sharing::batch::{BatchInputs, Scan, ScanOptions, Wanted};
 use image_cloud_image::ImageSizeLimits;
 use image_cloud_protocol::rights::ImageRightsAction;
+use image_cloud_sharing::batch::{BatchInputs, Scan, ScanOptions, Wanted};
 use serde_json::{Value, json};
 use testkit::program::CommandOutcome;
 use testkit::signals::Signal;

@@ -2,9 +2,9 @@
 
 use std::net::TcpListener;
 
+use image_cloud_admin::node_runner::find_free_addresses_with_offset;
 use image_cloud_base::config::secrets::{AdminToken, read_certificates};
 use image_cloud_base::time::unix_millis;
-use image_cloud_client::node_runner::find_free_addresses_with_offset;
 use image_cloud_protocol::invitation::encode_secret;
 use image_cloud_protocol::join::{CODE_PREFIX, JoinCode, PastedCode, route};
 use image_cloud_protocol::membership::PEER_PORT_OFFSET;

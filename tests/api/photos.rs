@@ -1,12 +1,12 @@
 //! The commands and the gallery keep an owner's promises. The rules have generated tests in
-//! `crates/client/src/sharing/photos/tests.rs`, so these tests prove the wiring.
+//! `crates/sharing/src/photos/tests.rs`, so these tests prove the wiring.
 
 use std::fs;
 use std::path::PathBuf;
 
-use image_cloud_client::sharing::batch::{BatchInputs, Scan, ScanOptions, Wanted};
-use image_cloud_client::sharing::photos::{PermissionChange, PermissionChanges};
 use image_cloud_image::ImageSizeLimits;
+use image_cloud_sharing::batch::{BatchInputs, Scan, ScanOptions, Wanted};
+use image_cloud_sharing::photos::{PermissionChange, PermissionChanges};
 use serde_json::{Value, json};
 use testkit::files::with_forward_slashes;
 use testkit::local_pages::PageServerProcess;

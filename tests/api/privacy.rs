@@ -16,9 +16,9 @@ async fn local_web_routes_require_access_code() {
     let fixture = SharingFixture::start(&["alice"]).await;
     let gallery = fixture.cluster.client_command(&fixture.expand_args("serve --user alice --page-port 0 --pictures @"));
     let gallery = PageServerProcess::start(gallery).await;
-    assert_routes_require_code(&gallery.address, include_str!("../../crates/client/src/web/gallery/mod.rs")).await;
+    assert_routes_require_code(&gallery.address, include_str!("../../crates/web/src/gallery/mod.rs")).await;
     let dashboard = PageServerProcess::start(fixture.cluster.client_command("dashboard --control --port 0")).await;
-    assert_routes_require_code(&dashboard.address, include_str!("../../crates/client/src/web/dashboard/mod.rs")).await;
+    assert_routes_require_code(&dashboard.address, include_str!("../../crates/web/src/dashboard/mod.rs")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

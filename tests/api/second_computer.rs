@@ -1,11 +1,11 @@
 //! An owner's record reaches every computer with their keys, and survives a restore. The merge has generated tests in
-//! `crates/client/src/sharing/photos/history/tests.rs`, so these tests prove the wiring.
+//! `crates/sharing/src/photos/history/tests.rs`, so these tests prove the wiring.
 
 use std::fs;
 
-use image_cloud_client::sharing::batch::{Scan, ScanOptions, Wanted};
-use image_cloud_client::sharing::photos::{PermissionChange, PermissionChanges, Photos};
 use image_cloud_image::ImageSizeLimits;
+use image_cloud_sharing::batch::{Scan, ScanOptions, Wanted};
+use image_cloud_sharing::photos::{PermissionChange, PermissionChanges, Photos};
 use serde_json::Value;
 use testkit::program::quote;
 use testkit::{SharingFixture, test_png};

@@ -3,11 +3,11 @@
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::identity::BlobKey;
-use image_cloud_client::sharing::{ShareLinkImageCopy, ShareLinkOptions};
 use image_cloud_image::{ImageSizeLimits, PreviewKind};
 use image_cloud_protocol::problem_details::ProblemCode;
 use image_cloud_protocol::rights::MAX_VIEWS;
 use image_cloud_protocol::user::UnixMillis;
+use image_cloud_sharing::{ShareLinkImageCopy, ShareLinkOptions};
 use testkit::p2p::open_session;
 use testkit::share_link::{ShareLinkClient, remaining_views};
 use testkit::{SharingFixture, test_png};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use image_cloud_base::test_effort::quick_or_thorough;
 use image_cloud_base::time::now;
-use image_cloud_client::sharing::SealedImageFile;
+use image_cloud_client::SealedImageFile;
 use image_cloud_image::{ImageSizeLimits, read_header};
 use image_cloud_protocol::id::{ImageId, RequestId};
 use image_cloud_protocol::rights::ImageRightsAction;

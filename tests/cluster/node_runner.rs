@@ -8,9 +8,9 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use futures::future::join_all;
+use image_cloud_admin::node_runner::NodeProcesses;
+use image_cloud_admin::node_runner::control_socket::{RunnerControlRequest, send_request};
 use image_cloud_base::time::now;
-use image_cloud_client::node_runner::NodeProcesses;
-use image_cloud_client::node_runner::control_socket::{RunnerControlRequest, send_request};
 use image_cloud_protocol::id::NodeId;
 use image_cloud_protocol::reported_settings::{NODE_SETTINGS, ReportedSettings};
 use testkit::node_runner::{ClusterShutdownGuard, cloud_node, cloud_node_async, is_listening, pid};

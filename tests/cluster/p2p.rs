@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use image_cloud_client::p2p::{IncomingOffer, P2pHttpClients, P2pServer, P2pTransferError, fetch};
-use image_cloud_client::sharing::UserSession;
 use image_cloud_protocol::inbox::UserPresence;
+use image_cloud_sharing::UserSession;
+use image_cloud_sharing::p2p::{IncomingOffer, P2pHttpClients, P2pServer, P2pTransferError, fetch};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use testkit::files::with_forward_slashes;

@@ -5,10 +5,10 @@ use std::ops::ControlFlow;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
-use image_cloud_client::p2p::{IncomingOffer, P2pHttpClients, P2pTransferError, fetch, tls};
 use image_cloud_protocol::id::NodeId;
 use image_cloud_protocol::inbox::{InboxRequest, UserPresence};
 use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_sharing::p2p::{IncomingOffer, P2pHttpClients, P2pTransferError, fetch, tls};
 use testkit::p2p::{UNREACHABLE_ADDRESS, announce_presence, offer_large_file, open_session, serve, signal_and_wait};
 use testkit::signals::Signal;
 use testkit::{SharingFixture, wait_for};

@@ -3,10 +3,10 @@
 use std::path::Path;
 
 use image_cloud_base::cli::format_warning;
-use image_cloud_client::web::dashboard::history::DashboardHistory;
-use image_cloud_client::web::dashboard::replay::{RecordedRunReport, Replay, build_frames};
-use image_cloud_client::web::dashboard::run_totals::RunTotals;
-use image_cloud_client::web::dashboard::{DashboardError, DashboardServer, open_replay, with_report_path};
+use image_cloud_web::dashboard::history::DashboardHistory;
+use image_cloud_web::dashboard::replay::{RecordedRunReport, Replay, build_frames};
+use image_cloud_web::dashboard::run_totals::RunTotals;
+use image_cloud_web::dashboard::{DashboardError, DashboardServer, open_replay, with_report_path};
 use serde::Deserialize;
 use serde_json::json;
 

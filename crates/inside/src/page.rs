@@ -3,15 +3,15 @@
 use std::io;
 
 use actix_web::{HttpResponse, web};
-use image_cloud_client::web::{PageAssets, WebPageServer};
+use image_cloud_web::{PageAssets, WebPageServer};
 
 use crate::lessons;
 use crate::record_simulation::simulate;
 use crate::simulation_script::SimulationScript;
 
 const HTML: &str = include_str!("page/page.html");
-const STYLE: &str = concat!(include_str!("../../client/src/web/common.css"), include_str!("page/style.css"));
-const SCRIPT: &str = concat!(include_str!("../../client/src/web/common.js"), include_str!("page/script.js"));
+const STYLE: &str = concat!(include_str!("../../web/src/common.css"), include_str!("page/style.css"));
+const SCRIPT: &str = concat!(include_str!("../../web/src/common.js"), include_str!("page/script.js"));
 
 /// Serves the page on loopback until the returned handle is dropped.
 ///

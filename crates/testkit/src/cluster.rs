@@ -8,9 +8,9 @@ use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
+use image_cloud_admin::node_runner::{find_free_addresses, find_free_addresses_with_offset};
 use image_cloud_base::config::secrets::AdminToken;
 use image_cloud_base::time::now;
-use image_cloud_client::node_runner::{find_free_addresses, find_free_addresses_with_offset};
 use image_cloud_client::{ClientError, Cluster};
 use image_cloud_protocol::cluster_version::ClusterVersion;
 use image_cloud_protocol::event::{NodeEvent, NodeEventKind};

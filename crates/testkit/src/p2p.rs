@@ -3,10 +3,10 @@
 use std::fs;
 
 use image_cloud_client::keystore::KeyStore;
-use image_cloud_client::sharing::UserSession;
 use image_cloud_client::{ClientSettings, Cluster, SealedImageFile};
 use image_cloud_image::ImageSizeLimits;
 use image_cloud_protocol::inbox::{InboxRequest, UserPresence};
+use image_cloud_sharing::UserSession;
 
 use crate::SharingFixture;
 use crate::program::Process;

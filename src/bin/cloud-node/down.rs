@@ -4,11 +4,12 @@
 
 use std::path::Path;
 
+use image_cloud_admin::node_runner::control_socket;
+use image_cloud_admin::node_runner::control_socket::RunnerControlRequest;
 use image_cloud_base::cli::print_error;
 use image_cloud_base::terminal::one_line;
 use image_cloud_base::{diagnostic, exit_code};
-use image_cloud_client::node_runner::control_socket::{self, RunnerControlRequest};
-use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster};
+use image_cloud_client::selection::{LocalClusterError, SelectedCluster};
 use image_cloud_protocol::id::NodeId;
 use tokio::runtime;
 
@@ -51,12 +52,12 @@ pub struct RestartNodesArguments {
     paths: ClusterPathArguments,
 }
 
-pub fn down(arguments: &StopNodesArguments) -> Result<u8, NodeRunnerError> {
+pub fn down(arguments: &StopNodesArguments) -> Result<u8, LocalClusterError> {
     let nodes = node_ids(&arguments.nodes);
     run_control_request(&arguments.paths, &RunnerControlRequest::Stop(nodes))
 }
 
-pub fn restart(arguments: &RestartNodesArguments) -> Result<u8, NodeRunnerError> {
+pub fn restart(arguments: &RestartNodesArguments) -> Result<u8, LocalClusterError> {
     apply_edits(&arguments.paths)?;
     let nodes = node_ids(&arguments.nodes);
     if !arguments.yes {
@@ -71,7 +72,7 @@ pub fn restart(arguments: &RestartNodesArguments) -> Result<u8, NodeRunnerError>
 
 /// Returns an error message if restarting one of `nodes` would break quorum because another node is down.
 /// If `nodes` is `None`, all nodes are checked.
-fn quorum_error(selected: &SelectedCluster, nodes: Option<&[NodeId]>) -> Result<Option<String>, NodeRunnerError> {
+fn quorum_error(selected: &SelectedCluster, nodes: Option<&[NodeId]>) -> Result<Option<String>, LocalClusterError> {
     let all_nodes: Vec<NodeId> = selected.config.nodes.iter().map(|node| node.id).collect();
     let (cluster, runtime) = cluster_with_runtime(selected)?;
     runtime.block_on(async {
@@ -97,7 +98,7 @@ fn quorum_error(selected: &SelectedCluster, nodes: Option<&[NodeId]>) -> Result<
     })
 }
 
-fn run_control_request(paths: &ClusterPathArguments, request: &RunnerControlRequest) -> Result<u8, NodeRunnerError> {
+fn run_control_request(paths: &ClusterPathArguments, request: &RunnerControlRequest) -> Result<u8, LocalClusterError> {
     let selected = paths.select_cluster()?;
     let directory = selected.directory();
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;

@@ -1,17 +1,18 @@
 //! Keeps the configuration of the nodes from `cloud-node up -n` in step with the user's own file.
 
+use image_cloud_admin::node_runner::SettingsMerge;
+use image_cloud_admin::node_runner::control_socket::{compare_build, with_suspension_warning};
 use image_cloud_base::cli::print_warning;
 use image_cloud_base::diagnostic;
 use image_cloud_base::terminal::one_line;
-use image_cloud_client::node_runner::control_socket::{compare_build, with_suspension_warning};
-use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster, SettingsMerge};
+use image_cloud_client::selection::{LocalClusterError, SelectedCluster};
 use image_cloud_protocol::units::format::format_list;
 use tokio::runtime;
 
 use crate::local_cluster::ClusterPathArguments;
 
 /// Copies the user's edits to the generated configuration, if the nodes read one.
-pub fn apply_edits(paths: &ClusterPathArguments) -> Result<(), NodeRunnerError> {
+pub fn apply_edits(paths: &ClusterPathArguments) -> Result<(), LocalClusterError> {
     let Some(mut merge) = load_merge(paths)? else { return Ok(()) };
     let keys = merge.apply()?;
     if !keys.is_empty() {
@@ -38,7 +39,7 @@ pub fn warn_about_overrides(paths: &ClusterPathArguments) {
 }
 
 /// Returns `None` unless the nodes read a generated file, and the command has another one.
-fn load_merge(paths: &ClusterPathArguments) -> Result<Option<SettingsMerge>, NodeRunnerError> {
+fn load_merge(paths: &ClusterPathArguments) -> Result<Option<SettingsMerge>, LocalClusterError> {
     let own = SelectedCluster::load_file(paths.config.as_deref(), paths.data.as_deref())?;
     let generated = own.generated_config();
     if !generated.exists() || own.file.as_ref() == Some(&generated) {
@@ -52,7 +53,7 @@ fn load_merge(paths: &ClusterPathArguments) -> Result<Option<SettingsMerge>, Nod
 }
 
 /// A runner keeps the generated file, even if a later command names another.
-fn runner_uses_generated_file(own: &SelectedCluster) -> Result<bool, NodeRunnerError> {
+fn runner_uses_generated_file(own: &SelectedCluster) -> Result<bool, LocalClusterError> {
     let directory = own.directory();
     let program = std::env::current_exe()?;
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;

@@ -8,6 +8,9 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use image_cloud_admin::joining;
+use image_cloud_admin::joining::read_code::read_code;
+use image_cloud_admin::joining::{ExistingData, JoinError, NodeLocation};
 use image_cloud_base::cli::{fit_terminal, print_error};
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode, JoinStage, JoinedNode};
 use image_cloud_base::output::{flush_queues, write_diagnostic, write_result};
@@ -15,9 +18,7 @@ use image_cloud_base::platform::console::{STDERR_PATH, is_stdout};
 use image_cloud_base::platform::net::is_local;
 use image_cloud_base::terminal::{StandardStream, one_line};
 use image_cloud_base::{diagnostic, exit_code};
-use image_cloud_client::joining::read_code::read_code;
-use image_cloud_client::joining::{self, ExistingData, JoinError, NodeLocation};
-use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster};
+use image_cloud_client::selection::{LocalClusterError, SelectedCluster};
 use image_cloud_node::admin::NodeError;
 use image_cloud_node::admin::start_over::StoppedCluster;
 use image_cloud_node::transport::lan_addresses::plausible_addresses;
@@ -111,7 +112,8 @@ impl NewNodeArguments {
 }
 
 fn block_on<T>(task: impl Future<Output = Result<T, JoinError>>) -> Result<T, JoinError> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(NodeRunnerError::from)?;
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(LocalClusterError::from)?;
     runtime.block_on(task)
 }
 
@@ -184,7 +186,7 @@ async fn print_new_code(selected: &SelectedCluster, ttl: Duration) -> Result<(),
     // Diagnostics may be queued. Flush them, so that the instructions appear before the code.
     flush_queues();
     write_result(format!("{code}\n").as_bytes())
-        .map_err(|error| NodeRunnerError::from(std::io::Error::other(error)).into())
+        .map_err(|error| LocalClusterError::from(std::io::Error::other(error)).into())
 }
 
 /// Completes the setup of a node while it runs, and then prints the next steps, with a join code if `prints_code`.

@@ -3,8 +3,9 @@
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 
+use image_cloud_admin::node_runner::is_listening;
 use image_cloud_base::cli::format_warning;
-use image_cloud_client::node_runner::{SelectedCluster, is_listening};
+use image_cloud_client::selection::SelectedCluster;
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct ServeLanArgument {

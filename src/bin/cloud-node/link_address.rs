@@ -4,14 +4,13 @@
 
 use std::fs;
 
+use image_cloud_admin::node_runner::{CaddyfileUpdate, LinkAddress, caddyfile_path, update_caddyfile};
 use image_cloud_base::cli::{ShellSyntax, print_warning, split_hints};
 use image_cloud_base::config::ClusterConfig;
 use image_cloud_base::diagnostic;
 use image_cloud_base::platform::console::HAS_POSIX_SHELL;
 use image_cloud_base::terminal::one_line;
-use image_cloud_client::node_runner::{
-    CaddyfileUpdate, LinkAddress, NodeRunnerError, caddyfile_path, update_caddyfile,
-};
+use image_cloud_client::selection::LocalClusterError;
 
 /// The configuration of the Caddy service that Linux packages install.
 const SERVICE_CADDYFILE: &str = "/etc/caddy/Caddyfile";
@@ -25,7 +24,7 @@ pub struct LinkAddressArgument {
 
 impl LinkAddressArgument {
     /// Saves the address and updates the Caddyfile. Returns whether the address has changed.
-    pub fn apply(&self, config: &ClusterConfig) -> Result<bool, NodeRunnerError> {
+    pub fn apply(&self, config: &ClusterConfig) -> Result<bool, LocalClusterError> {
         let has_changed = match &self.link_address {
             Some(address) => address.save(config)?,
             None => false,

@@ -5,9 +5,10 @@
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
+use image_cloud_admin::node_runner::control_socket;
+use image_cloud_admin::node_runner::control_socket::RunnerControlRequest;
 use image_cloud_base::diagnostic;
-use image_cloud_client::node_runner::control_socket::{self, RunnerControlRequest};
-use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster};
+use image_cloud_client::selection::{LocalClusterError, SelectedCluster};
 use image_cloud_client::{ClientCredentials, ClientSettings, Cluster, NodeAddress};
 use image_cloud_node::admin::NodeError;
 use image_cloud_protocol::id::NodeId;
@@ -25,14 +26,14 @@ pub struct ClusterPathArguments {
 }
 
 impl ClusterPathArguments {
-    pub fn select_cluster(&self) -> Result<SelectedCluster, NodeRunnerError> {
+    pub fn select_cluster(&self) -> Result<SelectedCluster, LocalClusterError> {
         SelectedCluster::load(self.config.as_deref(), self.data.as_deref())
     }
 
     /// Like [`ClusterPathArguments::select_cluster`], for commands that administer a node's files.
     pub fn select_cluster_for_admin(&self) -> Result<SelectedCluster, NodeError> {
         self.select_cluster().map_err(|error| match error {
-            NodeRunnerError::Config(error) => NodeError::Config(error),
+            LocalClusterError::Config(error) => NodeError::Config(error),
             error => NodeError::System(error.to_string()),
         })
     }
@@ -77,10 +78,13 @@ pub enum RunnerReply {
 }
 
 /// Sends a request to the runner for `directory` and prints its output.
-pub async fn send_to_runner(directory: &Path, request: &RunnerControlRequest) -> Result<RunnerReply, NodeRunnerError> {
+pub async fn send_to_runner(
+    directory: &Path,
+    request: &RunnerControlRequest,
+) -> Result<RunnerReply, LocalClusterError> {
     let exchange = control_socket::send_request(directory, request, |line| diagnostic!("{line}"));
     let result = control_socket::with_suspension_warning(directory, exchange).await;
-    let succeeded = result.map_err(|source| NodeRunnerError::File { path: directory.to_owned(), source })?;
+    let succeeded = result.map_err(|source| LocalClusterError::File { path: directory.to_owned(), source })?;
     Ok(match succeeded {
         Some(true) => RunnerReply::Succeeded,
         Some(false) => RunnerReply::Failed,
@@ -89,7 +93,7 @@ pub async fn send_to_runner(directory: &Path, request: &RunnerControlRequest) ->
 }
 
 /// Creates a runtime and a client for the local nodes.
-pub fn cluster_with_runtime(selected: &SelectedCluster) -> Result<(Cluster, runtime::Runtime), NodeRunnerError> {
+pub fn cluster_with_runtime(selected: &SelectedCluster) -> Result<(Cluster, runtime::Runtime), LocalClusterError> {
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
     let guard = runtime.enter();
     let cluster = cluster_for(selected)?;
@@ -98,7 +102,7 @@ pub fn cluster_with_runtime(selected: &SelectedCluster) -> Result<(Cluster, runt
 }
 
 /// Creates a client for the local nodes on the current runtime.
-pub fn cluster_for(selected: &SelectedCluster) -> Result<Cluster, NodeRunnerError> {
+pub fn cluster_for(selected: &SelectedCluster) -> Result<Cluster, LocalClusterError> {
     let token_override = None;
     let ca_override = None;
     let credentials = ClientCredentials::load(&selected.config, token_override, ca_override)?;

@@ -29,6 +29,7 @@ use std::process::ExitCode;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
+use image_cloud_admin::joining::JoinError;
 use image_cloud_base::cli::{
     exit_with_parser_message, print_error, run_generator, with_generators, with_headings, with_short_help,
 };
@@ -37,8 +38,7 @@ use image_cloud_base::config::secrets::bundles::BundleAction;
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode, parse_with_command, with_tilde_expansion};
 use image_cloud_base::exit_code;
 use image_cloud_base::output::print_result;
-use image_cloud_client::joining::JoinError;
-use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster};
+use image_cloud_client::selection::{LocalClusterError, SelectedCluster};
 use image_cloud_node::admin::key_command::{self, ClusterKeyLocation};
 use image_cloud_node::admin::reset::{reset, reset_all};
 use image_cloud_node::admin::{NodeError, init};
@@ -368,7 +368,7 @@ fn report_node_result(result: Result<(), NodeError>) -> ExitCode {
 }
 
 /// Like [`report_node_result`], for the commands that control running nodes and choose their own exit code.
-fn report_runner_result(result: Result<u8, NodeRunnerError>) -> ExitCode {
+fn report_runner_result(result: Result<u8, LocalClusterError>) -> ExitCode {
     match result {
         Ok(code) => ExitCode::from(code),
         Err(error) => {

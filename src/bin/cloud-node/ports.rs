@@ -2,12 +2,11 @@
 
 use std::process::ExitCode;
 
+use image_cloud_admin::node_runner::move_ports;
 use image_cloud_base::cli::print_error;
-use image_cloud_base::diagnostic;
-use image_cloud_base::exit_code;
 use image_cloud_base::output::print_result;
 use image_cloud_base::terminal::one_line;
-use image_cloud_client::node_runner::move_ports;
+use image_cloud_base::{diagnostic, exit_code};
 
 use crate::local_cluster::ClusterPathArguments;
 

@@ -10,14 +10,16 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use futures::future::join_all;
+use image_cloud_admin::node_runner::control_socket;
+use image_cloud_admin::node_runner::control_socket::RunnerControlRequest;
 use image_cloud_base::cli::{print_error, print_warning, split_hints};
 use image_cloud_base::output::print_result;
 use image_cloud_base::time::now;
 use image_cloud_base::{diagnostic, exit_code};
-use image_cloud_client::node_runner::control_socket::{self, RunnerControlRequest};
-use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster};
 use image_cloud_client::observe::{ClusterOverview, describe_blob_progress};
-use image_cloud_client::selection::{ClusterOptions, OWN_CLUSTER_ADVICE, OtherUser};
+use image_cloud_client::selection::{
+    ClusterOptions, LocalClusterError, OWN_CLUSTER_ADVICE, OtherUser, SelectedCluster,
+};
 use image_cloud_client::{ClientError, Cluster, NodeRequestError};
 use image_cloud_protocol::blobs::BlobStatus;
 use image_cloud_protocol::id::NodeId;
@@ -126,7 +128,7 @@ type ReadinessByNode = BTreeMap<NodeId, NodeReadiness>;
 /// while users keep sharing, there may be no instant at which all nodes have every image.
 type ReadyCache = BTreeMap<NodeId, Option<BlobStatus>>;
 
-pub fn ready(arguments: &ReadinessCheckArguments) -> Result<u8, NodeRunnerError> {
+pub fn ready(arguments: &ReadinessCheckArguments) -> Result<u8, LocalClusterError> {
     let mut selected = arguments.paths.select_cluster()?;
     selected.config.secrets = arguments.secrets.clone().or(selected.config.secrets);
     let config = &selected.config;

@@ -16,7 +16,7 @@ use image_cloud_base::config::secrets::{ADMIN_TOKEN_FILE, SecretDirectory, is_bu
 use image_cloud_base::config::{ClusterConfig, JoinStage, JoinedNode};
 use image_cloud_base::terminal::one_line;
 use image_cloud_client::api::RunningNode;
-use image_cloud_client::node_runner::SelectedCluster;
+use image_cloud_client::selection::SelectedCluster;
 use image_cloud_client::{ClientCredentials, ClientSettings, Cluster, NodeAddress};
 use image_cloud_node::admin::NodeError;
 use image_cloud_node::admin::restore::{DisasterRecoveryPlan, check_backup, restore_images_only};

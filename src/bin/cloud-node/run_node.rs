@@ -5,9 +5,9 @@
 //! configured list of nodes.
 
 use clap::ArgMatches;
+use image_cloud_admin::node_runner::LinkAddress;
 use image_cloud_base::config::{ClusterConfig, ConfigError, ConfiguredNode, HttpTlsMode, JoinStage, JoinedNode};
-use image_cloud_client::node_runner::{LinkAddress, SelectedCluster};
-use image_cloud_client::selection::record_start;
+use image_cloud_client::selection::{SelectedCluster, record_start};
 use image_cloud_core::election::BootstrapMode;
 use image_cloud_node::admin::NodeError;
 use image_cloud_node::daemon::{NodeOptions, RoamingOptions, init_logging};

@@ -2,11 +2,12 @@
 
 use std::path::Path;
 
+use image_cloud_admin::node_runner::BuildComparison;
+use image_cloud_admin::node_runner::control_socket::{compare_build, with_suspension_warning};
 use image_cloud_base::cli::{ShellSyntax, print_warning};
 use image_cloud_base::diagnostic;
 use image_cloud_base::terminal::one_line;
-use image_cloud_client::node_runner::control_socket::{compare_build, with_suspension_warning};
-use image_cloud_client::node_runner::{BuildComparison, SelectedCluster};
+use image_cloud_client::selection::SelectedCluster;
 use image_cloud_protocol::id::NodeId;
 use image_cloud_protocol::units::format::format_list;
 

@@ -4,19 +4,19 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use futures::{FutureExt, StreamExt, stream};
-use image_cloud_client::web::dashboard::fault_buttons::{
-    ButtonAction, DashboardButtonSet, FaultButtonOutcome, FaultButtonPress, KillNodeFn,
-};
-use image_cloud_client::web::dashboard::history::DashboardHistory;
-use image_cloud_client::web::dashboard::replay::Replay;
-use image_cloud_client::web::dashboard::request_stats::SharedRequestStats;
-use image_cloud_client::web::dashboard::run_totals::RunTotals;
-use image_cloud_client::web::dashboard::view_model::DashboardFrame;
-use image_cloud_client::web::dashboard::{DashboardServer, open_for_run, open_replay};
 use image_cloud_client::{Cluster, NodeAddress};
 use image_cloud_protocol::id::NodeId;
 use image_cloud_protocol::load::{AddLoadRequest, AddedLoad};
 use image_cloud_protocol::network_faults::NetworkLinkFault;
+use image_cloud_web::dashboard::fault_buttons::{
+    ButtonAction, DashboardButtonSet, FaultButtonOutcome, FaultButtonPress, KillNodeFn,
+};
+use image_cloud_web::dashboard::history::DashboardHistory;
+use image_cloud_web::dashboard::replay::Replay;
+use image_cloud_web::dashboard::request_stats::SharedRequestStats;
+use image_cloud_web::dashboard::run_totals::RunTotals;
+use image_cloud_web::dashboard::view_model::DashboardFrame;
+use image_cloud_web::dashboard::{DashboardServer, open_for_run, open_replay};
 use serde_json::{Value, json};
 use testkit::{TestCluster, ld_preload};
 

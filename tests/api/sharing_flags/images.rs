@@ -2,12 +2,12 @@
 
 use std::fs;
 
+use image_cloud_admin::node_runner::find_free_addresses;
 use image_cloud_base::time::unix_millis;
-use image_cloud_client::node_runner::find_free_addresses;
-use image_cloud_client::sharing::{PreviewMetadata, UserSession};
 use image_cloud_image::{ImageSizeLimits, PreviewKind};
 use image_cloud_protocol::inbox::InboxItemKind;
 use image_cloud_protocol::job::SealedImageEncoding;
+use image_cloud_sharing::{PreviewMetadata, UserSession};
 use serde_json::{Value, json};
 use testkit::p2p::open_session;
 use testkit::program::quote;

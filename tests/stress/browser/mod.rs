@@ -13,9 +13,9 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use image_cloud_admin::node_runner::find_free_addresses;
 use image_cloud_base::time::now;
-use image_cloud_client::node_runner::find_free_addresses;
-use image_cloud_client::web::{PageAssets, WebPageServer};
+use image_cloud_web::{PageAssets, WebPageServer};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use testkit::WAIT_TIMEOUT;
@@ -200,9 +200,9 @@ impl WebDriverBrowser {
 const TEST_PAGE: PageAssets = PageAssets {
     html: "<!doctype html><meta name=viewport content='width=device-width'><link rel=stylesheet href=style.css>\
            <button>Ask</button><p></p><script type=module src=script.js></script>",
-    style: include_str!("../../../crates/client/src/web/common.css"),
+    style: include_str!("../../../crates/web/src/common.css"),
     script: concat!(
-        include_str!("../../../crates/client/src/web/common.js"),
+        include_str!("../../../crates/web/src/common.js"),
         "document.querySelector('button').addEventListener('click', async () => {
            document.querySelector('p').append(await (await call('width')).text(), ` and ${innerWidth} pixels`);
          });"

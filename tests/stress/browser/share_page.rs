@@ -2,9 +2,9 @@
 
 use std::fs;
 
-use image_cloud_client::sharing::{ShareLinkImageCopy, ShareLinkOptions, UserSession};
 use image_cloud_image::ImageSizeLimits;
 use image_cloud_protocol::user::UnixMillis;
+use image_cloud_sharing::{ShareLinkImageCopy, ShareLinkOptions, UserSession};
 use serde_json::{Value, json};
 use testkit::p2p::open_session;
 use testkit::share_link::{ShareLinkClient, remaining_views};

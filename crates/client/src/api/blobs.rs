@@ -149,7 +149,8 @@ impl Cluster {
 
     /// Returns the next chunk of a download, or `None` at its end. Fails as soon as the node is silent, so that the
     /// caller can resume at another one.
-    pub(crate) async fn read_blob_chunk(&self, response: &mut Response) -> Result<Option<Bytes>, NodeRequestError> {
+    #[doc(hidden)]
+    pub async fn read_blob_chunk(&self, response: &mut Response) -> Result<Option<Bytes>, NodeRequestError> {
         let url = node_url(response.url());
         let driver = &self.shared.driver;
 
@@ -172,7 +173,8 @@ impl Cluster {
     }
 
     /// Reads a whole download with [`read_blob_chunk`](Self::read_blob_chunk).
-    pub(crate) async fn read_blob(&self, mut response: Response) -> Result<Vec<u8>, NodeRequestError> {
+    #[doc(hidden)]
+    pub async fn read_blob(&self, mut response: Response) -> Result<Vec<u8>, NodeRequestError> {
         let limit = self.shared.settings.answer_limit;
         let mut blob = Vec::new();
         while let Some(chunk) = self.read_blob_chunk(&mut response).await? {
@@ -228,7 +230,7 @@ pub(super) fn choose_recovery(error: &NodeRequestError) -> Recovery {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::test_fixtures::{connect, start_node};
+    use crate::test_fixtures::{connect, start_node};
 
     #[tokio::test]
     async fn only_a_fixed_deadline_includes_the_transfer_time() {

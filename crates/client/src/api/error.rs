@@ -289,7 +289,8 @@ impl ClientError {
 
     /// Like [`Self::problem_code`], but `None` if the node belongs to another cluster. Its rejection says nothing about
     /// this cluster's images and permissions.
-    pub(crate) fn member_problem_code(&self) -> Option<ProblemCode> {
+    #[doc(hidden)]
+    pub fn member_problem_code(&self) -> Option<ProblemCode> {
         match self {
             ClientError::Exchange { source, .. } if source.is_rejection_by_member() => source.problem_code(),
             _ => None,
@@ -298,7 +299,8 @@ impl ClientError {
 
     /// Converts a retryable error into [`ProblemCode::OutcomeUnknown`]. Use this when an earlier attempt may have been
     /// applied, since the error describes only the last attempt. `advice` is the next step.
-    pub(crate) fn into_outcome_unknown(self, advice: &str) -> Self {
+    #[doc(hidden)]
+    pub fn into_outcome_unknown(self, advice: &str) -> Self {
         let (address, detail) = match self {
             ClientError::Exchange { address, source } if source.problem_code() == Some(ProblemCode::OutcomeUnknown) => {
                 (address, replace_last_step(&source.to_string(), advice))

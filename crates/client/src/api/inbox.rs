@@ -25,7 +25,8 @@ impl Cluster {
     }
 
     /// Approves a request for views, with the owner's fence.
-    pub(crate) async fn send_approval(
+    #[doc(hidden)]
+    pub async fn send_approval(
         &self,
         signer: &UserRequestSigner,
         approval: &InboxRequest,

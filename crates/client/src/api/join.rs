@@ -30,7 +30,8 @@ const REPEATABLE_WRITE: CallKind<'_> = CallKind::Write { advice: "repeat the com
 impl Cluster {
     /// Connects to the cluster of a join code at `addresses`, after verifying its CA. Also returns the address that
     /// responded first.
-    pub(crate) async fn for_join_code(
+    #[doc(hidden)]
+    pub async fn for_join_code(
         code: &JoinCode,
         addresses: &[HostAndPort],
     ) -> Result<(Cluster, HostAndPort), ClientError> {
@@ -41,7 +42,8 @@ impl Cluster {
     }
 
     /// Fetches the secrets for `node`, or for an administrator's client if `node` is `None`.
-    pub(crate) async fn redeem(&self, code: &JoinCode, node: Option<JoiningNode>) -> Result<JoinResponse, ClientError> {
+    #[doc(hidden)]
+    pub async fn redeem(&self, code: &JoinCode, node: Option<JoiningNode>) -> Result<JoinResponse, ClientError> {
         // Only a node's request writes to the ledger, to reserve its ID.
         let kind = if node.is_some() { REPEATABLE_WRITE } else { CallKind::Read };
         let body = http::to_json(&JoinRequest { secret: encode_secret(&code.secret), until: code.until, node })?;
@@ -52,7 +54,8 @@ impl Cluster {
     }
 
     /// Creates a join code, which replaces the previous one. Requires the admin token.
-    pub(crate) async fn create_join_code(&self, ttl: Duration) -> Result<String, ClientError> {
+    #[doc(hidden)]
+    pub async fn create_join_code(&self, ttl: Duration) -> Result<String, ClientError> {
         let for_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
         let body = http::to_json(&JoinCodeRequest { for_ms })?;
         let build_request = |node_url: &str| {
@@ -65,7 +68,8 @@ impl Cluster {
         Ok(response.code)
     }
 
-    pub(crate) async fn revoke_join_code(&self) -> Result<(), ClientError> {
+    #[doc(hidden)]
+    pub async fn revoke_join_code(&self) -> Result<(), ClientError> {
         let build_request =
             |node_url: &str| self.unsigned_request(Method::DELETE, &format!("{node_url}{}", route::JOIN_CODE));
         // Do not hedge, because a delayed copy of the request could revoke a newer code.
@@ -73,7 +77,8 @@ impl Cluster {
     }
 
     /// Asks all nodes at once for the cluster's identity. Returns the first response and its node's URL.
-    pub(crate) async fn first_identity(&self) -> Option<(String, ClusterIdentityResponse)> {
+    #[doc(hidden)]
+    pub async fn first_identity(&self) -> Option<(String, ClusterIdentityResponse)> {
         let nodes = self.shared.nodes();
         let mut requests = Vec::new();
         for node in &nodes {

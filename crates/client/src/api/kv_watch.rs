@@ -237,7 +237,7 @@ mod tests {
 
     use super::*;
     use crate::api::ClientSettings;
-    use crate::api::test_fixtures::{connect, rejection, response, start_node};
+    use crate::test_fixtures::{connect, rejection, response, start_node};
 
     #[tokio::test]
     async fn watch_skips_an_inactive_node_but_fails_at_a_compacted_revision() {

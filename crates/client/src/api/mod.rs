@@ -44,8 +44,6 @@ mod settings;
 mod share_links;
 mod sharing;
 mod standby;
-#[cfg(test)]
-pub(crate) mod test_fixtures;
 mod upgrade;
 mod write_guard;
 

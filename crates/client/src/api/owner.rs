@@ -10,7 +10,8 @@ use super::request_signer::{UserRequestSigner, new_request_id};
 
 impl Cluster {
     /// Returns the signer's fence, and at least the parts of the record that follow `after`.
-    pub(crate) async fn owner_state(
+    #[doc(hidden)]
+    pub async fn owner_state(
         &self,
         signer: &UserRequestSigner,
         after: Option<FileHash>,
@@ -20,11 +21,13 @@ impl Cluster {
         self.send_signed(signer, new_request_id(), Method::GET, &path, Vec::new()).await
     }
 
-    pub(crate) async fn raise_fence(&self, signer: &UserRequestSigner) -> Result<OwnerChangeResponse, ClientError> {
+    #[doc(hidden)]
+    pub async fn raise_fence(&self, signer: &UserRequestSigner) -> Result<OwnerChangeResponse, ClientError> {
         self.send_signed(signer, new_request_id(), Method::POST, route::FENCE, Vec::new()).await
     }
 
-    pub(crate) async fn write_record(
+    #[doc(hidden)]
+    pub async fn write_record(
         &self,
         signer: &UserRequestSigner,
         request: &RecordWriteRequest,
@@ -33,11 +36,8 @@ impl Cluster {
     }
 
     /// Downloads a part of the signer's record that is not inline.
-    pub(crate) async fn read_record_part(
-        &self,
-        signer: &UserRequestSigner,
-        hash: FileHash,
-    ) -> Result<Vec<u8>, ClientError> {
+    #[doc(hidden)]
+    pub async fn read_record_part(&self, signer: &UserRequestSigner, hash: FileHash) -> Result<Vec<u8>, ClientError> {
         let response = self.start_download(signer, &format!("{}?part={hash}", route::RECORD)).await?;
         let address = response.url().origin().ascii_serialization();
         self.read_blob(response).await.map_err(|source| ClientError::Exchange { address, source })

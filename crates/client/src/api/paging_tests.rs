@@ -10,8 +10,8 @@ use image_cloud_protocol::user::{UnixMillis, User};
 use serde::Serialize;
 use serde_json::json;
 
-use super::test_fixtures::{connect, json_response, rejection, start_node};
 use super::{Cluster, UserRequestSigner, new_request_id};
+use crate::test_fixtures::{connect, json_response, rejection, start_node};
 
 /// Serves the first two items as one page, and the rest after `cursor`.
 async fn serve_pages(field: &str, items: &[impl Serialize], cursor: String) -> Cluster {

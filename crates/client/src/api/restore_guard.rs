@@ -83,8 +83,8 @@ mod tests {
     use image_cloud_protocol::id::Incarnation;
 
     use super::*;
-    use crate::api::test_fixtures::{connect, identity_json, json_response, rejection, start_node};
-    use crate::observe::test_fixtures::status;
+    use crate::test_fixtures::status;
+    use crate::test_fixtures::{connect, identity_json, json_response, rejection, start_node};
 
     #[tokio::test]
     async fn only_nodes_that_may_hold_the_data_count_as_running() {

@@ -29,15 +29,14 @@ impl Cluster {
 
     /// Like [`list_share_links`](Self::list_share_links), but decodes more of the same response: the details that an
     /// edit needs.
-    pub(crate) async fn describe_share_links(
-        &self,
-        signer: &UserRequestSigner,
-    ) -> Result<ShareLinkListResponse, ClientError> {
+    #[doc(hidden)]
+    pub async fn describe_share_links(&self, signer: &UserRequestSigner) -> Result<ShareLinkListResponse, ClientError> {
         self.send_signed(signer, new_request_id(), Method::GET, route::SHARE_LINKS, Vec::new()).await
     }
 
     /// Creates or edits a share link.
-    pub(crate) async fn put_share_link(
+    #[doc(hidden)]
+    pub async fn put_share_link(
         &self,
         signer: &UserRequestSigner,
         request: &PutShareLinkRequest,

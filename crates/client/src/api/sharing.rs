@@ -165,7 +165,8 @@ impl Cluster {
     }
 
     /// Like [`apply_rights_action`](Self::apply_rights_action), with the owner's fence.
-    pub(crate) async fn apply_fenced_action(
+    #[doc(hidden)]
+    pub async fn apply_fenced_action(
         &self,
         signer: &UserRequestSigner,
         id: RequestId,
@@ -190,7 +191,8 @@ impl Cluster {
     }
 
     /// Like [`apply_owner_action`](Self::apply_owner_action), with the owner's fence.
-    pub(crate) async fn apply_fenced_owner_action(
+    #[doc(hidden)]
+    pub async fn apply_fenced_owner_action(
         &self,
         signer: &UserRequestSigner,
         id: RequestId,

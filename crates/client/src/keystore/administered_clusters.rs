@@ -57,11 +57,8 @@ impl KeyStore {
         fallback
     }
 
-    pub(crate) fn save_admin_files(
-        &self,
-        cluster: ClusterId,
-        files: &BTreeMap<String, String>,
-    ) -> Result<(), SecretsError> {
+    #[doc(hidden)]
+    pub fn save_admin_files(&self, cluster: ClusterId, files: &BTreeMap<String, String>) -> Result<(), SecretsError> {
         shared_files::write(&self.directory().child(&directory_name(cluster))?, CLIENT_FILES, files)
     }
 

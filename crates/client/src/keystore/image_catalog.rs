@@ -39,13 +39,13 @@ pub struct CatalogEntry {
     /// What became of the original's location, if that is known. It is not for the images of `encrypt` and of earlier
     /// releases, which hold their originals unchanged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) location: Option<CopyLocation>,
+    pub location: Option<CopyLocation>,
 }
 
 /// Whether an encrypted image tells where its photo was taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum CopyLocation {
+pub enum CopyLocation {
     /// The original has no location.
     Absent,
     /// The image is *cleaned*, and so differs from its original.
@@ -55,16 +55,16 @@ pub(crate) enum CopyLocation {
 
 impl CatalogEntry {
     /// Stands in for the entry of an image that was encrypted elsewhere, or whose entry is lost.
-    pub(crate) fn unknown(image: ImageId) -> CatalogEntry {
+    pub fn unknown(image: ImageId) -> CatalogEntry {
         let name = image.to_string();
         CatalogEntry { image, name, file: None, header: String::new(), original: None, link: None, location: None }
     }
 
-    pub(crate) fn is_cleaned(&self) -> bool {
+    pub fn is_cleaned(&self) -> bool {
         self.location == Some(CopyLocation::Removed)
     }
 
-    pub(crate) fn contents(&self) -> OriginalImageHash {
+    pub fn contents(&self) -> OriginalImageHash {
         self.original.clone().unwrap_or_else(|| OriginalImageHash::unknown(self.image))
     }
 }
@@ -112,7 +112,7 @@ impl OriginalImageHash {
     }
 
     /// Stands in for the hash of an image's original, if that is unknown.
-    pub(crate) fn unknown(image: ImageId) -> OriginalImageHash {
+    pub fn unknown(image: ImageId) -> OriginalImageHash {
         OriginalImageHash(format!("image {image}"))
     }
 }
@@ -130,14 +130,14 @@ impl UserIdentity {
 
     /// Hides an image's entry from commands. The entry is not deleted, because restoring a backup undoes a revocation
     /// and revoking again may require the header.
-    pub(crate) fn retire_catalog_entry(&self, image: ImageId) -> Result<(), SecretsError> {
+    pub fn retire_catalog_entry(&self, image: ImageId) -> Result<(), SecretsError> {
         let Some(entry) = self.catalog_entry(image)? else { return Ok(()) };
         self.directory.child(RETIRED_DIRECTORY)?.write(&image.to_string(), &encode_entry(entry))?;
         self.directory.child(CATALOG_DIRECTORY)?.remove(&image.to_string())
     }
 
     /// Returns the current entry for `image`, or else its retired entry. An unreadable entry counts as missing.
-    pub(crate) fn current_or_retired_entry(&self, image: ImageId) -> Option<CatalogEntry> {
+    pub fn current_or_retired_entry(&self, image: ImageId) -> Option<CatalogEntry> {
         for directory in [CATALOG_DIRECTORY, RETIRED_DIRECTORY] {
             let path = self.directory.path(directory).join(image.to_string());
             if let Ok(Some(entry)) = read_entry(&path) {
@@ -158,7 +158,7 @@ impl UserIdentity {
         self.readable_catalog_entries_where(|_| true)
     }
 
-    pub(crate) fn readable_catalog_entries_where(&self, is_wanted: impl Fn(ImageId) -> bool) -> Records<CatalogEntry> {
+    pub fn readable_catalog_entries_where(&self, is_wanted: impl Fn(ImageId) -> bool) -> Records<CatalogEntry> {
         match read_entries(is_wanted, &self.directory) {
             Ok(records) => records,
             Err(error) => Records { readable: Vec::new(), error: Some(error) },

@@ -52,7 +52,7 @@ pub enum ViewLeaseError {
 
 /// A set of views reserved for offline use.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct OfflineViewLease {
+pub struct OfflineViewLease {
     /// The ID of the request that created the lease.
     pub id: RequestId,
     /// The number of views leased.
@@ -67,7 +67,7 @@ pub(crate) struct OfflineViewLease {
 
 /// The leases of one image.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct StoredViewLeases {
+pub struct StoredViewLeases {
     /// What the cluster releases for a view: the image key and the other data needed to open the image.
     pub released: ViewKey,
     /// The leases, oldest first.
@@ -90,7 +90,7 @@ impl<'a> ViewLeaseStore<'a> {
     }
 
     /// Stores a lease. Does nothing if it is already stored.
-    pub(crate) fn add(&self, image: ImageId, view_key: ViewKey, lease: OfflineViewLease) -> Result<(), ViewLeaseError> {
+    pub fn add(&self, image: ImageId, view_key: ViewKey, lease: OfflineViewLease) -> Result<(), ViewLeaseError> {
         let _lock = self.directory.lock()?;
         let mut stored = self.read(image)?.unwrap_or(StoredViewLeases { released: view_key, leases: Vec::new() });
         if stored.leases.iter().any(|existing| existing.id == lease.id) {
@@ -101,7 +101,7 @@ impl<'a> ViewLeaseStore<'a> {
     }
 
     /// Returns the leases of an image.
-    pub(crate) fn get(&self, image: ImageId) -> Result<Option<StoredViewLeases>, ViewLeaseError> {
+    pub fn get(&self, image: ImageId) -> Result<Option<StoredViewLeases>, ViewLeaseError> {
         let _lock = self.directory.lock()?;
         self.read(image)
     }
@@ -126,7 +126,7 @@ impl<'a> ViewLeaseStore<'a> {
     }
 
     /// Returns the key for a view that was already spent, unless all leases have expired.
-    pub(crate) fn key(&self, image: ImageId, now: UnixMillis) -> Result<ViewKey, ViewLeaseError> {
+    pub fn key(&self, image: ImageId, now: UnixMillis) -> Result<ViewKey, ViewLeaseError> {
         let stored = self.get(image)?.ok_or(ViewLeaseError::None)?;
         let last_expiry = stored.leases.iter().map(|lease| lease.until).max().ok_or(ViewLeaseError::None)?;
         if last_expiry <= now {
@@ -135,13 +135,13 @@ impl<'a> ViewLeaseStore<'a> {
         Ok(stored.released)
     }
 
-    pub(crate) fn views_left(&self, image: ImageId, now: UnixMillis) -> Result<u64, ViewLeaseError> {
+    pub fn views_left(&self, image: ImageId, now: UnixMillis) -> Result<u64, ViewLeaseError> {
         Ok(self.get(image)?.map_or(0, |stored| stored.views_left(now)))
     }
 
     /// Durably removes views from a lease before they are returned to the cluster. Returns the lease, the request ID
     /// and the view count. A pending return is resumed with its original ID and count.
-    pub(crate) fn begin_return(
+    pub fn begin_return(
         &self,
         image: ImageId,
         views: u64,
@@ -169,12 +169,7 @@ impl<'a> ViewLeaseStore<'a> {
     }
 
     /// Completes a return. If the cluster has not `accepted` it, the views are restored to the lease.
-    pub(crate) fn finish_return(
-        &self,
-        image: ImageId,
-        request: RequestId,
-        accepted: bool,
-    ) -> Result<(), ViewLeaseError> {
+    pub fn finish_return(&self, image: ImageId, request: RequestId, accepted: bool) -> Result<(), ViewLeaseError> {
         let _lock = self.directory.lock()?;
         let Some(mut stored) = self.read(image)? else { return Ok(()) };
         for lease in &mut stored.leases {

@@ -23,14 +23,14 @@ use std::sync::OnceLock;
 
 pub use administered_clusters::AdministeredCluster;
 pub(crate) use administered_clusters::query_identity;
-pub(crate) use image_catalog::CopyLocation;
+pub use image_catalog::CopyLocation;
 pub use image_catalog::{CatalogEntry, OriginalImageHash};
 pub(crate) use joined_clusters::require_single_cluster;
-pub(crate) use leases::OfflineViewLease;
+pub use leases::OfflineViewLease;
 pub use leases::{ViewLeaseError, ViewLeaseStore};
 pub use records::Records;
-pub(crate) use records::{damaged, is_hex_name, read_record};
-pub(crate) use request_journal::RequestJournalEntry;
+pub use records::{damaged, is_hex_name, read_record};
+pub use request_journal::RequestJournalEntry;
 
 use image_cloud_base::config::secrets::{
     Passphrase, SECRET_BYTES, SecretDirectory, SecretsError, UserIdentityFile, random_bytes, read_secret,
@@ -66,7 +66,7 @@ pub type PassphrasePrompt<'a> = &'a dyn Fn(&str) -> Result<Passphrase, SecretsEr
 /// One user's keys.
 #[derive(Debug)]
 pub struct UserIdentity {
-    pub(super) directory: SecretDirectory,
+    pub directory: SecretDirectory,
     file: UserIdentityFile,
     signer: UserRequestSigner,
     passphrase: Option<Passphrase>,
@@ -91,7 +91,8 @@ impl KeyStore {
         Ok(KeyStore(SecretDirectory::create(directory)?))
     }
 
-    pub(crate) fn directory(&self) -> &SecretDirectory {
+    #[doc(hidden)]
+    pub fn directory(&self) -> &SecretDirectory {
         &self.0
     }
 
@@ -273,7 +274,7 @@ impl UserIdentity {
     }
 
     /// Returns the file names in a subdirectory, without creating it.
-    pub(crate) fn record_names(&self, directory: &str) -> Result<Vec<String>, SecretsError> {
+    pub fn record_names(&self, directory: &str) -> Result<Vec<String>, SecretsError> {
         if self.directory.has(directory) { self.directory.child(directory)?.names() } else { Ok(Vec::new()) }
     }
 

@@ -18,26 +18,18 @@ const NOTES_DIRECTORY: &str = "permissions";
 
 impl UserIdentity {
     /// Durably notes the view balance that a user or a share link has after the owner's latest change.
-    pub(crate) fn note_permission(
-        &self,
-        image: ImageId,
-        holder: UserId,
-        balance: ViewBalance,
-    ) -> Result<(), SecretsError> {
+    pub fn note_permission(&self, image: ImageId, holder: UserId, balance: ViewBalance) -> Result<(), SecretsError> {
         let json = serde_json::to_string(&balance).expect("view counters should serialize to JSON");
         self.directory.child(NOTES_DIRECTORY)?.write(&format!("{image}-{holder}"), &json)
     }
 
-    pub(crate) fn permission_note(&self, image: ImageId, holder: UserId) -> Result<Option<ViewBalance>, SecretsError> {
+    pub fn permission_note(&self, image: ImageId, holder: UserId) -> Result<Option<ViewBalance>, SecretsError> {
         let path = self.directory.path(NOTES_DIRECTORY).join(format!("{image}-{holder}"));
         read_record(&path, "permission record", |json| serde_json::from_str(json).ok())
     }
 
     /// Returns the notes about the images that `is_wanted` selects.
-    pub(crate) fn permission_notes(
-        &self,
-        is_wanted: impl Fn(ImageId) -> bool,
-    ) -> Records<(ImageId, UserId, ViewBalance)> {
+    pub fn permission_notes(&self, is_wanted: impl Fn(ImageId) -> bool) -> Records<(ImageId, UserId, ViewBalance)> {
         let names = match self.record_names(NOTES_DIRECTORY) {
             Ok(names) => names,
             Err(error) => return Records { readable: Vec::new(), error: Some(error) },
@@ -53,11 +45,11 @@ impl UserIdentity {
             .collect()
     }
 
-    pub(crate) fn note_withdrawn_link(&self, link: UserId) -> Result<(), SecretsError> {
+    pub fn note_withdrawn_link(&self, link: UserId) -> Result<(), SecretsError> {
         self.directory.child(NOTES_DIRECTORY)?.write(&link.to_string(), "")
     }
 
-    pub(crate) fn has_withdrawn_link(&self, link: UserId) -> bool {
+    pub fn has_withdrawn_link(&self, link: UserId) -> bool {
         self.directory.path(NOTES_DIRECTORY).join(link.to_string()).exists()
     }
 }

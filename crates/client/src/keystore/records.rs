@@ -44,7 +44,7 @@ impl<T> FromIterator<Result<Option<T>, SecretsError>> for Records<T> {
 }
 
 /// Reads a record of any size. Returns `None` if there is none. `kind` names it in errors.
-pub(crate) fn read_record<T>(
+pub fn read_record<T>(
     path: &Path,
     kind: &str,
     parse: impl FnOnce(&str) -> Option<T>,
@@ -59,7 +59,7 @@ pub(crate) fn read_record<T>(
     Ok(Some(record))
 }
 
-pub(crate) fn damaged(path: &Path, kind: &str) -> SecretsError {
+pub fn damaged(path: &Path, kind: &str) -> SecretsError {
     let message = format!(
         "this {kind} is damaged; hint: restore the file from a backup, or move it out of the key directory to continue \
          without it"
@@ -68,6 +68,6 @@ pub(crate) fn damaged(path: &Path, kind: &str) -> SecretsError {
 }
 
 /// Whether a file name consists of `digits` hexadecimal digits, unlike temporary files and those of other programs.
-pub(crate) fn is_hex_name(name: &str, digits: usize) -> bool {
+pub fn is_hex_name(name: &str, digits: usize) -> bool {
     name.len() == digits && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }

@@ -27,7 +27,7 @@ const MAX_ENTRY_BYTES: u64 = 4096;
 
 /// A journal entry. Its file lock prevents the user's other processes from sending the same request.
 #[derive(Debug)]
-pub(crate) struct RequestJournalEntry {
+pub struct RequestJournalEntry {
     directory: SecretDirectory,
     name: String,
     /// The request ID.
@@ -63,7 +63,7 @@ impl RequestJournalEntry {
 
     /// Like [`acquire`](Self::acquire), but waits for the lock on another thread. Meanwhile, the caller's other requests
     /// can finish and release their locks, for which the holder of this lock may be waiting.
-    pub(crate) async fn acquire_async(
+    pub async fn acquire_async(
         identity: &UserIdentity,
         image: ImageId,
         action: ImageRightsAction,
@@ -126,19 +126,19 @@ impl RequestJournalEntry {
     }
 
     /// Whether the last request for a view of `image` was denied.
-    pub(crate) fn has_denied_view(identity: &UserIdentity, image: ImageId) -> Result<bool, SecretsError> {
+    pub fn has_denied_view(identity: &UserIdentity, image: ImageId) -> Result<bool, SecretsError> {
         let directory = identity.directory.child(JOURNAL_DIRECTORY)?;
         let name = entry_name(image, ImageRightsAction::View);
         Ok(directory.has(&denial_marker(&name)))
     }
 
     /// Records that the view was denied, and keeps its ID for the next attempt.
-    pub(crate) fn mark_denied(&self) -> Result<(), SecretsError> {
+    pub fn mark_denied(&self) -> Result<(), SecretsError> {
         self.directory.write(&denial_marker(&self.name), "")
     }
 
     /// Removes the entry of the completed request `id`, if a crash has left it behind. Never waits for a lock.
-    pub(crate) fn close_if_pending(
+    pub fn close_if_pending(
         identity: &UserIdentity,
         image: ImageId,
         action: ImageRightsAction,

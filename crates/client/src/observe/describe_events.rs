@@ -10,7 +10,7 @@ use image_cloud_protocol::status::{ElectedCoordinator, NodeState};
 use image_cloud_protocol::units::format::format_list;
 
 /// Describes in one sentence which node became coordinator, in which term, and why.
-pub(crate) fn describe_coordinator(result: &ElectionResult) -> String {
+pub fn describe_coordinator(result: &ElectionResult) -> String {
     let ElectedCoordinator { term, node } = result.coordinator;
     format!("Node {node} became coordinator in term {term}{}.", describe_election_reason(result))
 }
@@ -35,7 +35,7 @@ pub fn describe_election_reason(result: &ElectionResult) -> String {
 }
 
 /// Describes the election's initiator, vote count and duration.
-pub(crate) fn describe_election(result: &ElectionResult) -> String {
+pub fn describe_election(result: &ElectionResult) -> String {
     let initiator = match result.caller {
         Some(caller) if result.cause.is_leadership_transfer() => format!("Node {caller} requested the transfer"),
         Some(caller) => format!("Node {caller} started the election"),
@@ -80,7 +80,7 @@ pub fn describe_win(result: &ElectionResult) -> Option<String> {
 }
 
 /// Describes an event in one sentence. Returns `None` for events of interest only to developers.
-pub(crate) fn describe_event(event: &NodeEvent) -> Option<String> {
+pub fn describe_event(event: &NodeEvent) -> Option<String> {
     let node = event.node;
     match &event.what {
         NodeEventKind::Elected(result) => Some(describe_coordinator(result)),

@@ -6,8 +6,6 @@ mod log_comparison;
 mod network_advice;
 mod observer;
 mod overview;
-#[cfg(test)]
-pub(crate) mod test_fixtures;
 mod upgrade_status;
 
 pub use blob_copies::{BlobWaitError, describe_blob_progress, wait_for_other_copies, wait_for_own_copies};

@@ -104,7 +104,7 @@ fn moved_peers_advice(member: &NodeStatus) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::observe::test_fixtures::{peer, status};
+    use crate::test_fixtures::{peer, status};
 
     #[test]
     fn member_without_a_majority_names_its_silent_peers() {

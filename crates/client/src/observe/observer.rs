@@ -71,8 +71,8 @@ mod tests {
     use image_cloud_protocol::status::NodeState;
 
     use super::*;
-    use crate::api::test_fixtures::{connect, json_response, start_node};
-    use crate::observe::test_fixtures::status;
+    use crate::test_fixtures::status;
+    use crate::test_fixtures::{connect, json_response, start_node};
 
     #[tokio::test]
     async fn events_are_merged_by_time_and_returned_once() {

@@ -138,7 +138,8 @@ impl ClusterOverview {
     }
 
     /// Describes the coordinator's planned leadership transfer, starting with its ID, e.g. `1 transfers leadership…`.
-    pub(crate) fn transfer_countdown(&self) -> Option<String> {
+    #[doc(hidden)]
+    pub fn transfer_countdown(&self) -> Option<String> {
         let node = self.coordinator?.node;
         let status = self.statuses().find(|status| status.node == node)?;
         let PlannedTransfer { to, remaining_ms } = status.planned_transfer?;

@@ -199,7 +199,7 @@ impl ClusterUpgradeStatus {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::observe::test_fixtures::status;
+    use crate::test_fixtures::status;
 
     const NEXT: ClusterVersion = ClusterVersion(14);
 

@@ -14,6 +14,8 @@
 //! identifies the cluster, and an ID that is in no record, which this directory's nodes can confirm as theirs. A
 //! command trusts exactly one cluster.
 
+mod local_cluster;
+mod local_error;
 mod other_user;
 mod recency;
 #[cfg(test)]
@@ -32,10 +34,11 @@ use image_cloud_protocol::id::ClusterId;
 use image_cloud_protocol::membership::MAX_MEMBERS;
 use rustls::pki_types::CertificateDer;
 
+pub use self::local_cluster::{SelectedCluster, has_formed_cluster};
+pub use self::local_error::LocalClusterError;
 pub use self::other_user::{OWN_CLUSTER_ADVICE, OtherUser};
 use crate::api::{credentials_directory, detect_scheme, is_reachable};
 use crate::keystore::{KeyStore, query_identity, require_single_cluster};
-use crate::node_runner::{NodeRunnerError, SelectedCluster};
 use crate::{ClientCredentials, NodeAddress};
 
 /// The `selected_at` of a cluster whose remote nodes are in the configuration. It sorts as newer than any record.
@@ -64,7 +67,7 @@ pub struct ClusterOptions {
 #[derive(Debug, thiserror::Error)]
 pub enum SelectionError {
     #[error(transparent)]
-    Local(#[from] NodeRunnerError),
+    Local(#[from] LocalClusterError),
     #[error(transparent)]
     Secrets(#[from] SecretsError),
     #[error(
@@ -175,7 +178,7 @@ impl ClusterOptions {
     ///
     /// # Errors
     /// Fails if they are invalid.
-    pub fn load_local(&self) -> Result<SelectedCluster, NodeRunnerError> {
+    pub fn load_local(&self) -> Result<SelectedCluster, LocalClusterError> {
         SelectedCluster::load(self.config.as_deref(), self.data.as_deref())
     }
 
@@ -250,7 +253,7 @@ impl ClusterOptions {
     fn parse_specified_nodes(&self) -> Result<Vec<NodeAddress>, SelectionError> {
         let mut specified_nodes = Vec::new();
         for text in self.nodes.iter().filter(|text| !text.trim().is_empty()) {
-            specified_nodes.push(text.parse().map_err(NodeRunnerError::Client)?);
+            specified_nodes.push(text.parse().map_err(LocalClusterError::Client)?);
         }
         if specified_nodes.len() > MAX_ADDRESSES {
             return Err(SelectionError::TooManyAddresses(specified_nodes.len()));
@@ -630,7 +633,7 @@ impl KnownCluster {
 fn local_cluster(
     local_setup: &SelectedCluster,
     specified_nodes: &[NodeAddress],
-) -> Result<KnownCluster, NodeRunnerError> {
+) -> Result<KnownCluster, LocalClusterError> {
     let secrets = credentials_directory(&local_setup.config);
     let nodes = match local_setup.addresses() {
         Ok(nodes) => nodes,
@@ -749,7 +752,7 @@ pub fn record_invitation(store: &KeyStore, cluster: ClusterId) -> Result<(), Sec
     store.record_invitation(cluster)
 }
 
-pub(crate) fn record_join(store: &KeyStore, cluster: ClusterId) -> Result<(), SecretsError> {
+pub fn record_join(store: &KeyStore, cluster: ClusterId) -> Result<(), SecretsError> {
     let local = ClusterOptions::from_env().load_local().map(|local| local.config).unwrap_or_default();
     recency::record_join(store, cluster, &local)
 }

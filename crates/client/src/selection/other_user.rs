@@ -12,8 +12,7 @@ use image_cloud_base::config::secrets::CA_CERT_FILE;
 use image_cloud_base::config::{ClusterConfig, JoinedNode};
 use image_cloud_base::platform::listeners::{self, Listener};
 
-use super::ClusterOptions;
-use crate::node_runner::has_formed_cluster;
+use super::{ClusterOptions, has_formed_cluster};
 
 /// Linux distributions reserve lower IDs for root and services (`UID_MIN` in `/etc/login.defs`).
 const MIN_ORDINARY_USER_ID: u32 = 1000;

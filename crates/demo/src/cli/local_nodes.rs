@@ -3,13 +3,13 @@
 
 use std::path::PathBuf;
 
+use image_cloud_admin::node_runner::is_listening;
 use image_cloud_base::config::secrets::{
     ADMIN_TOKEN_FILE, CA_CERT_FILE, CLUSTER_KEY_FILE, cluster_name_from_ca, read_certificates,
 };
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode};
 use image_cloud_base::diagnostic;
 use image_cloud_client::api::{credentials_directory, is_reachable};
-use image_cloud_client::node_runner::is_listening;
 use image_cloud_client::selection::ClusterOptions;
 
 use crate::run::options::DemoArguments;

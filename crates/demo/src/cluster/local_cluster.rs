@@ -12,6 +12,7 @@ use std::process::{Command, ExitCode, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
+use image_cloud_admin::node_runner::{CombinedNodeLog, NodeProcesses, StdinHandles, find_free_addresses};
 use image_cloud_base::cli::print_error;
 use image_cloud_base::config::secrets::{ClusterKeyBytes, NodeSecrets, SecretsError};
 use image_cloud_base::config::{ClusterConfig, ConfigError, ConfiguredNode, FailureConfig, JobsConfig};
@@ -21,7 +22,6 @@ use image_cloud_base::platform::fs::{create_new_private_directory, remove_dir_al
 use image_cloud_base::platform::process::own_program;
 use image_cloud_base::task::spawn;
 use image_cloud_client::ClientSettings;
-use image_cloud_client::node_runner::{CombinedNodeLog, NodeProcesses, StdinHandles, find_free_addresses};
 use image_cloud_core::election::BootstrapMode;
 use image_cloud_node::daemon::{self, NodeOptions};
 use image_cloud_protocol::id::NodeId;

@@ -12,13 +12,14 @@ use bytes::Bytes;
 use image::{ImageFormat, Rgb, RgbImage};
 use image_cloud_base::time::now;
 use image_cloud_client::api::new_request_id;
-use image_cloud_client::sharing::{self, ImageViewOutcome, ShareOptions};
 use image_cloud_client::{SealedImageFile, UserRequestSigner};
 use image_cloud_image::ImageSizeLimits;
 use image_cloud_protocol::id::NodeId;
 use image_cloud_protocol::sharing_api::RegisterUserRequest;
 use image_cloud_protocol::status::ElectedCoordinator;
 use image_cloud_protocol::units::format::format_list;
+use image_cloud_sharing as sharing;
+use image_cloud_sharing::{ImageViewOutcome, ShareOptions};
 
 use super::kv_helpers::{RevisionsByKey, find_missing, get, put, write};
 use super::lesson_cluster::{LessonCluster, nodes_except};

@@ -30,9 +30,10 @@ use image_cloud_base::exit_code;
 use image_cloud_base::output::wait_for_diagnostics;
 use image_cloud_base::terminal::StandardStream;
 use image_cloud_base::time::unix_millis;
-use image_cloud_client::web::dashboard::fault_buttons::DashboardButtonSet;
-use image_cloud_client::web::dashboard::lesson_panel::END_LABEL;
-use image_cloud_client::web::dashboard::{self, DashboardServer};
+use image_cloud_web::dashboard;
+use image_cloud_web::dashboard::DashboardServer;
+use image_cloud_web::dashboard::fault_buttons::DashboardButtonSet;
+use image_cloud_web::dashboard::lesson_panel::END_LABEL;
 
 use crate::cluster::local_cluster::LocalClusterError;
 use crate::cluster::print_failure::print_failure;

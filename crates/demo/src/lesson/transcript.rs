@@ -1,6 +1,6 @@
 //! Lesson state: steps, observations and verdicts. Each update is published to the terminal and the page as it happens.
 
-use image_cloud_client::web::dashboard::lesson_panel::LessonPanel;
+use image_cloud_web::dashboard::lesson_panel::LessonPanel;
 use serde::Serialize;
 
 use super::catalog::DemoLesson;

@@ -9,7 +9,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use image_cloud_base::platform::process::threads;
-use image_cloud_client::web::dashboard::request_stats::{LateResponse, SharedRequestStats, record_warm_up};
+use image_cloud_web::dashboard::request_stats::{LateResponse, SharedRequestStats, record_warm_up};
 use tokio::sync::mpsc;
 
 use crate::load::request_record::{LoadRequestOutcome, LoadRequestRecord};

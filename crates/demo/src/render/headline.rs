@@ -1,6 +1,6 @@
 //! The six numbers that every report leads with: throughput, success rate, and mean, p50, p95 and p99 latency.
 
-use image_cloud_client::web::dashboard::run_totals::{RunLatencyMs, RunTotals};
+use image_cloud_web::dashboard::run_totals::{RunLatencyMs, RunTotals};
 
 use crate::format::{format_percent, format_value, latency_parts};
 use crate::record::metrics::LoadTestMetrics;

@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use image_cloud_client::ClientSettings;
-use image_cloud_client::web::dashboard::fault_buttons::{DashboardButtonSet, KillNodeFn};
-use image_cloud_client::web::dashboard::request_stats::SharedRequestStats;
-use image_cloud_client::web::dashboard::{self, DashboardServer};
+use image_cloud_web::dashboard;
+use image_cloud_web::dashboard::DashboardServer;
+use image_cloud_web::dashboard::fault_buttons::{DashboardButtonSet, KillNodeFn};
+use image_cloud_web::dashboard::request_stats::SharedRequestStats;
 
 use crate::cluster::local_cluster::SharedLocalCluster;
 use crate::cluster::observer::DemoClusterObserver;

@@ -6,11 +6,11 @@
 
 use std::time::Duration;
 
+use image_cloud_admin::node_runner::StdinHandles;
 use image_cloud_base::terminal::{StandardStream, accepts_escape_codes};
 use image_cloud_base::time::now;
 use image_cloud_base::timer::Ticker;
-use image_cloud_client::node_runner::StdinHandles;
-use image_cloud_client::web::dashboard::run_totals::RunTotals;
+use image_cloud_web::dashboard::run_totals::RunTotals;
 
 use crate::cluster::failure_scenario::{FailureCommand, RandomFailureScheduler};
 use crate::console::terminal;

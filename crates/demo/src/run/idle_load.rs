@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use image_cloud_base::time::now;
-use image_cloud_client::web::dashboard::request_stats::record_warm_up;
 use image_cloud_client::{Job, JobSpec, SimulatedFailureTarget};
 use image_cloud_protocol::id::{NodeId, NodeLoad, RequestId};
 use image_cloud_protocol::job::SealedImageEncoding;
 use image_cloud_protocol::load::AddLoadRequest;
+use image_cloud_web::dashboard::request_stats::record_warm_up;
 use tokio::time::sleep;
 
 use super::scenario_driver::POLL_INTERVAL;

@@ -29,8 +29,8 @@ use anyhow::Result;
 use image_cloud_base::exit_code;
 use image_cloud_base::output::print_result;
 use image_cloud_base::terminal::{StandardStream, accepts_escape_codes};
-use image_cloud_client::web::dashboard::with_report_path;
 use image_cloud_protocol::event::{NodeEvent, NodeEventKind};
+use image_cloud_web::dashboard::with_report_path;
 
 use self::instruments::Measurements;
 use self::load_phase::{RecordedLoad, run_load_into};

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::Result;
+use image_cloud_admin::node_runner::StdinHandles;
 use image_cloud_base::time::now;
-use image_cloud_client::node_runner::StdinHandles;
 use image_cloud_protocol::id::NodeId;
 use image_cloud_protocol::state_sync::SimulateFailureRequest;
 use image_cloud_protocol::time::MonotonicTime;

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use image_cloud_admin::node_runner::StdinHandles;
 use image_cloud_base::time::now;
 use image_cloud_base::timer::Ticker;
-use image_cloud_client::node_runner::StdinHandles;
-use image_cloud_client::web::dashboard::request_stats::SharedRequestStats;
 use image_cloud_client::{Cluster, SimulatedFailureTarget};
 use image_cloud_protocol::id::NodeId;
 use image_cloud_protocol::time::MonotonicTime;
 use image_cloud_protocol::units::format::format_list;
+use image_cloud_web::dashboard::request_stats::SharedRequestStats;
 
 use crate::cluster::failure_scenario::{FailureCommand, FailureScenario, ScenarioObservation};
 use crate::cluster::observer::{DemoClusterObserver, PolledClusterState};

@@ -13,14 +13,14 @@ use image_cloud_base::output::print_result;
 use image_cloud_base::platform::process::{cpu_quota, raise_open_file_limit};
 use image_cloud_base::time::{now, unix_millis};
 use image_cloud_client::api::NodeAddress;
-use image_cloud_client::web::dashboard::DashboardServer;
-use image_cloud_client::web::dashboard::request_stats::SharedRequestStats;
 use image_cloud_client::{ClientSettings, Cluster};
 use image_cloud_protocol::event::NodeEvent;
 use image_cloud_protocol::problem_details::ProblemCode;
 use image_cloud_protocol::state_sync::SimulateFailureRequest;
 use image_cloud_protocol::status::NodeState;
 use image_cloud_protocol::time::MonotonicTime;
+use image_cloud_web::dashboard::DashboardServer;
+use image_cloud_web::dashboard::request_stats::SharedRequestStats;
 
 pub(crate) use super::setup_error::SetupError;
 use crate::cluster::event_log::EventLog;

@@ -9,11 +9,12 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::{Context, Result, bail, ensure};
-use image_cloud_client::p2p::{self, IncomingOffer, P2pServer, P2pTransferError};
-use image_cloud_client::sharing::output_file::default_sealed_name;
 use image_cloud_protocol::inbox::{InboxItemState, InboxRequest};
 use image_cloud_protocol::rights::ViewBalance;
 use image_cloud_protocol::units::format::{format_size, pluralize};
+use image_cloud_sharing::output_file::default_sealed_name;
+use image_cloud_sharing::p2p;
+use image_cloud_sharing::p2p::{IncomingOffer, P2pServer, P2pTransferError};
 
 use super::steps::{DemoTourContext, TourPhoto, TourUsers};
 

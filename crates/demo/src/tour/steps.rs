@@ -14,12 +14,7 @@ use image_cloud_base::task::spawn_blocking;
 use image_cloud_base::time::{format_local, now, unix_millis};
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::keystore::{KeyStore, ViewLeaseError, ViewLeaseStore};
-use image_cloud_client::sharing::audit::{self, ImageAuditReport};
-use image_cloud_client::sharing::{
-    self, RegistrationOptions, ShareOptions, SharingError, UserSession, ViewLeaseReceipt,
-};
-use image_cloud_client::web::gallery::GalleryAppState;
-use image_cloud_client::{SealedImageFile, UserRequestSigner};
+use image_cloud_client::{ImageAuditReport, SealedImageFile, UserRequestSigner};
 use image_cloud_image::{ImageError, ImageSizeLimits};
 use image_cloud_protocol::id::{NodeId, UserId};
 use image_cloud_protocol::kv::StateHashResponse;
@@ -28,6 +23,9 @@ use image_cloud_protocol::rights::{ImageRightsAction, ViewBalance};
 use image_cloud_protocol::sharing_api::ClusterIdentityResponse;
 use image_cloud_protocol::units::format::{format_size, pluralize};
 use image_cloud_protocol::user::UnixMillis;
+use image_cloud_sharing as sharing;
+use image_cloud_sharing::{RegistrationOptions, ShareOptions, SharingError, UserSession, ViewLeaseReceipt, audit};
+use image_cloud_web::gallery::GalleryAppState;
 
 use super::NODES;
 use super::transcript::TourNarrator;

@@ -14,8 +14,8 @@ use std::sync::Arc;
 
 use image_cloud_base::diagnostic;
 use image_cloud_client::Cluster;
-use image_cloud_client::sharing::batch::{Turn, run_in_order};
 use image_cloud_protocol::units::format::{list_names, pluralize};
+use image_cloud_sharing::batch::{Turn, run_in_order};
 use indicatif::ProgressBar;
 use parking_lot::Mutex;
 

@@ -10,11 +10,11 @@ use image_cloud_base::config::secrets::CLUSTER_KEY_FILE;
 use image_cloud_base::diagnostic;
 use image_cloud_base::terminal::one_line;
 use image_cloud_client::api::follow_members;
-use image_cloud_client::limits::configured_limits;
 use image_cloud_client::selection::{ClusterOptions, Selection, SelectionError};
 use image_cloud_client::{ClientSettings, Cluster};
 use image_cloud_image::ImageSizeLimits;
 use image_cloud_protocol::units::parse::parse_duration;
+use image_cloud_sharing::limits::configured_limits;
 
 use crate::support::exit_codes::{CliExitCode, CommandError};
 use crate::support::report::{warn, warn_waiting};

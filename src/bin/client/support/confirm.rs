@@ -1,10 +1,10 @@
 //! Interactive prompts that Ctrl-C can interrupt.
 
+use image_cloud_admin::joining::read_code::read_line;
 use image_cloud_base::cli::fit_terminal;
 use image_cloud_base::output::write_diagnostic;
 use image_cloud_base::platform::console::TerminalLineReader;
 use image_cloud_base::terminal::{StandardStream, one_line};
-use image_cloud_client::joining::read_code::read_line;
 
 use crate::support::exit_codes::{CliExitCode, CommandError};
 

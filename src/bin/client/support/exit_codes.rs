@@ -14,9 +14,9 @@ use image_cloud_base::terminal::{StandardStream, escape_for};
 use image_cloud_base::{diagnostic, exit_code};
 use image_cloud_client::ClientError;
 use image_cloud_client::api::{CHECK_ADVICE, describe_command_error};
-use image_cloud_client::sharing::output_file::OutputWriteError;
 use image_cloud_protocol::id::RequestId;
 use image_cloud_protocol::problem_details::ProblemDetails;
+use image_cloud_sharing::output_file::OutputWriteError;
 use serde_json::json;
 
 use crate::support::output_format::OutputFormat;

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use image_cloud_client::sharing::batch::{Scan, ScanOptions, Wanted, as_id_prefix};
+use image_cloud_sharing::batch::{Scan, ScanOptions, Wanted, as_id_prefix};
 
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::CommandError;

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use image_cloud_client::Cluster;
-use image_cloud_client::sharing::UserSession;
-use image_cloud_client::sharing::batch::{BatchInputs, PlannedImage, Scan, SkipReason, SkippedFile, Turn, is_pipe};
 use image_cloud_protocol::units::format::list_names;
+use image_cloud_sharing::UserSession;
+use image_cloud_sharing::batch::{BatchInputs, PlannedImage, Scan, SkipReason, SkippedFile, Turn, is_pipe};
 use serde::Serialize;
 use serde_json::{Value, json};
 

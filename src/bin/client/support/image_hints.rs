@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use image_cloud_base::cli::ShellSyntax;
-use image_cloud_client::sharing::batch::is_pipe;
+use image_cloud_sharing::batch::is_pipe;
 
 /// Names an input at the start of a message.
 pub fn input_name(path: &Path) -> String {

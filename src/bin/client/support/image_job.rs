@@ -3,14 +3,14 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use image_cloud_client::sharing::batch::{BatchInputs, BatchOutputs, read_prefix};
-use image_cloud_client::sharing::output_file::{
-    OutputDestination, OverwritePolicy, ensure_output_directory, has_trailing_slash,
-};
 use image_cloud_image::{ImageFileFormat, ImageSizeLimits};
 use image_cloud_protocol::id::{ImageId, NodeId};
 use image_cloud_protocol::job::SealedImageEncoding;
 use image_cloud_protocol::units::format::pluralize;
+use image_cloud_sharing::batch::{BatchInputs, BatchOutputs, read_prefix};
+use image_cloud_sharing::output_file::{
+    OutputDestination, OverwritePolicy, ensure_output_directory, has_trailing_slash,
+};
 use serde_json::json;
 
 use crate::support::exit_codes::{CliExitCode, CommandError};

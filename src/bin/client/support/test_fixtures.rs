@@ -2,13 +2,13 @@
 
 use comfy_table::{Cell, Row, Table};
 use image_cloud_client::NodeStatusResult;
-use image_cloud_client::sharing::DecryptedInboxItem;
 use image_cloud_protocol::cluster_version::ClusterVersion;
 use image_cloud_protocol::election::ElectionCause;
 use image_cloud_protocol::id::{ImageId, Incarnation, LogPosition, NodeId, NodeLoad, Term};
 use image_cloud_protocol::inbox::{InboxItem, InboxItemKind, InboxItemState};
 use image_cloud_protocol::status::{ElectedCoordinator, NodeResources, NodeState, NodeStatus, PeerStatus, RaftRole};
 use image_cloud_protocol::user::{PublicKey, UnixMillis, User, UserPublicKeys};
+use image_cloud_sharing::DecryptedInboxItem;
 
 /// Returns the header and the rows of a table, with `|` between the cells.
 pub fn table_rows(table: &Table) -> Vec<String> {

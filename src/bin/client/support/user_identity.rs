@@ -6,10 +6,10 @@ use image_cloud_base::config::secrets::{Passphrase, SecretsError, read_secret};
 use image_cloud_base::time::unix_millis;
 use image_cloud_client::Cluster;
 use image_cloud_client::keystore::{KeyStore, UserIdentity};
-use image_cloud_client::sharing::{UserSession, load_identity};
 use image_cloud_protocol::id::ClusterId;
 use image_cloud_protocol::sharing_api::ClusterIdentityResponse;
 use image_cloud_protocol::user::MAX_SIGNATURE_SKEW_MS;
+use image_cloud_sharing::{UserSession, load_identity};
 
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError};

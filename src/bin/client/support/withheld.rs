@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use image_cloud_base::cli::ShellSyntax;
-use image_cloud_client::sharing::photos::{WithheldImage, WithheldReason};
 use image_cloud_protocol::units::format::{format_duration, list_names};
+use image_cloud_sharing::photos::{WithheldImage, WithheldReason};
 use serde_json::json;
 
 use super::exit_codes::{CommandError, with_user_flag};

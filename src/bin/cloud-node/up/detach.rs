@@ -8,13 +8,14 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use image_cloud_admin::node_runner::CombinedNodeLog;
+use image_cloud_admin::node_runner::control_socket::RunnerControlRequest;
 use image_cloud_base::cli::{format_multiline_error, print_warning};
 use image_cloud_base::platform::process::Daemon;
 use image_cloud_base::terminal::one_line;
 use image_cloud_base::time::now;
 use image_cloud_base::{diagnostic, exit_code};
-use image_cloud_client::node_runner::control_socket::RunnerControlRequest;
-use image_cloud_client::node_runner::{CombinedNodeLog, NodeRunnerError, SelectedCluster};
+use image_cloud_client::selection::{LocalClusterError, SelectedCluster};
 use image_cloud_protocol::id::NodeId;
 
 use super::runner::{build_runner_when_clock_is_set, log_error, log_path, open_log};
@@ -32,7 +33,7 @@ pub(super) async fn detach(
     selected: &SelectedCluster,
     nodes: Vec<NodeId>,
     home_addresses: Option<&[IpAddr]>,
-) -> Result<u8, NodeRunnerError> {
+) -> Result<u8, LocalClusterError> {
     image_cloud_base::fs::create_directory(&selected.directory()).map_err(|source| log_error(selected, source))?;
     let log = open_log(selected)?;
     let old_log_length = log.metadata().map_err(|source| log_error(selected, source))?.len();
@@ -104,7 +105,7 @@ fn describe_runner_failure(log: &Path, old_log_length: u64) -> String {
 }
 
 /// Reports each started node whose configured address differs from the one recorded by the cluster.
-async fn print_address_changes(selected: &SelectedCluster, started: &[NodeId]) -> Result<(), NodeRunnerError> {
+async fn print_address_changes(selected: &SelectedCluster, started: &[NodeId]) -> Result<(), LocalClusterError> {
     let mut moved = BTreeMap::new();
     for report in cluster_for(selected)?.status().await {
         let Ok(status) = report.result else { continue };

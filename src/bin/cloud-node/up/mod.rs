@@ -9,13 +9,13 @@ mod runner;
 use std::net::IpAddr;
 
 use clap::value_parser;
+use image_cloud_admin::node_runner::control_socket::RunnerControlRequest;
+use image_cloud_admin::node_runner::{discard_unused_config, select_with_size};
 use image_cloud_base::cli::{print_error, print_warning};
 use image_cloud_base::config::data_lock::DataLock;
 use image_cloud_base::terminal::one_line;
 use image_cloud_base::{diagnostic, exit_code};
-use image_cloud_client::node_runner::control_socket::RunnerControlRequest;
-use image_cloud_client::node_runner::{NodeRunnerError, SelectedCluster, discard_unused_config, select_with_size};
-use image_cloud_client::selection::record_start;
+use image_cloud_client::selection::{LocalClusterError, SelectedCluster, record_start};
 use image_cloud_node::daemon::lan_addresses;
 use image_cloud_protocol::id::NodeId;
 use tokio::runtime;
@@ -71,7 +71,7 @@ pub struct StartNodesArguments {
 }
 
 /// Runs the command and returns its exit code.
-pub fn up(arguments: &StartNodesArguments) -> Result<u8, NodeRunnerError> {
+pub fn up(arguments: &StartNodesArguments) -> Result<u8, LocalClusterError> {
     let StartNodesArguments { count, paths, .. } = arguments;
     if !arguments.in_background {
         apply_edits(paths)?;
@@ -100,7 +100,7 @@ pub fn up(arguments: &StartNodesArguments) -> Result<u8, NodeRunnerError> {
     result
 }
 
-fn check_and_start(arguments: &StartNodesArguments, selected: SelectedCluster) -> Result<u8, NodeRunnerError> {
+fn check_and_start(arguments: &StartNodesArguments, selected: SelectedCluster) -> Result<u8, LocalClusterError> {
     let nodes =
         node_ids(&arguments.nodes).unwrap_or_else(|| selected.config.nodes.iter().map(|node| node.id).collect());
     for node in &nodes {
@@ -129,7 +129,7 @@ async fn start_nodes(
     selected: SelectedCluster,
     nodes: Vec<NodeId>,
     home_addresses: Option<&[IpAddr]>,
-) -> Result<u8, NodeRunnerError> {
+) -> Result<u8, LocalClusterError> {
     if arguments.in_background {
         // This process is the daemon. The process that spawned it sends the request to start the nodes.
         return run_as_daemon(arguments, selected).await;

@@ -8,6 +8,8 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
+use image_cloud_admin::node_runner::control_socket::ControlServer;
+use image_cloud_admin::node_runner::{CombinedNodeLog, NodeRunner, NodeRunnerConfig, RotatingLogFile};
 use image_cloud_base::cli::{format_error, split_hints};
 use image_cloud_base::config::env::NODE_ID;
 use image_cloud_base::config::secrets::{NodeCertificateError, SecretsError};
@@ -16,11 +18,7 @@ use image_cloud_base::output::QueuedStderr;
 use image_cloud_base::platform::process::leave_terminal;
 use image_cloud_base::signals::ShutdownSignalListener;
 use image_cloud_base::time::now;
-use image_cloud_client::node_runner::control_socket::ControlServer;
-use image_cloud_client::node_runner::{
-    CombinedNodeLog, NodeRunner, NodeRunnerConfig, NodeRunnerError, RotatingLogFile, SelectedCluster,
-};
-use image_cloud_client::selection::record_start;
+use image_cloud_client::selection::{LocalClusterError, SelectedCluster, record_start};
 use image_cloud_protocol::id::NodeId;
 use tokio::sync::mpsc::channel;
 
@@ -42,7 +40,7 @@ pub(super) async fn run_in_foreground(
     selected: SelectedCluster,
     nodes: Vec<NodeId>,
     home_addresses: Option<&[IpAddr]>,
-) -> Result<u8, NodeRunnerError> {
+) -> Result<u8, LocalClusterError> {
     let log = CombinedNodeLog::new(io::stderr())?;
     let runner = build_runner_when_clock_is_set(arguments, &selected, &log).await?;
     let startup = async {
@@ -94,7 +92,7 @@ fn log_startup_notices(selected: &SelectedCluster, home_addresses: Option<&[IpAd
 pub(super) async fn run_as_daemon(
     arguments: &StartNodesArguments,
     selected: SelectedCluster,
-) -> Result<u8, NodeRunnerError> {
+) -> Result<u8, LocalClusterError> {
     let mut error_output = open_log(&selected)?;
     let daemon = async {
         leave_terminal()?;
@@ -117,7 +115,7 @@ async fn supervise(
     runner: &Arc<NodeRunner>,
     selected: &SelectedCluster,
     mut error_output: impl Write,
-) -> Result<u8, NodeRunnerError> {
+) -> Result<u8, LocalClusterError> {
     let Some(control) = ControlServer::open(&selected.directory())? else {
         let directory = selected.directory();
         let message =
@@ -161,11 +159,11 @@ pub(super) async fn build_runner_when_clock_is_set(
     arguments: &StartNodesArguments,
     selected: &SelectedCluster,
     log: &CombinedNodeLog,
-) -> Result<Arc<NodeRunner>, NodeRunnerError> {
+) -> Result<Arc<NodeRunner>, LocalClusterError> {
     let mut has_warned = false;
     loop {
         match build_runner(arguments, selected, log.clone()) {
-            Err(NodeRunnerError::Secrets(error)) if is_certificate_not_yet_valid(&error) => {
+            Err(LocalClusterError::Secrets(error)) if is_certificate_not_yet_valid(&error) => {
                 if !has_warned {
                     has_warned = true;
                     log.write_runner_line(&split_hints(format!("waiting for the system clock to be set: {error}")));
@@ -185,7 +183,7 @@ fn build_runner(
     arguments: &StartNodesArguments,
     selected: &SelectedCluster,
     log: CombinedNodeLog,
-) -> Result<Arc<NodeRunner>, NodeRunnerError> {
+) -> Result<Arc<NodeRunner>, LocalClusterError> {
     let program = std::env::current_exe()?;
     let config_file = selected.file.clone();
     let data_directory = arguments.paths.data.clone();
@@ -223,7 +221,7 @@ fn build_runner(
     Ok(Arc::new(runner))
 }
 
-pub(super) fn open_log(selected: &SelectedCluster) -> Result<File, NodeRunnerError> {
+pub(super) fn open_log(selected: &SelectedCluster) -> Result<File, LocalClusterError> {
     File::options().create(true).append(true).open(log_path(selected)).map_err(|source| log_error(selected, source))
 }
 
@@ -232,6 +230,6 @@ pub(super) fn log_path(selected: &SelectedCluster) -> PathBuf {
 }
 
 /// Wraps an I/O error with the path of the log file.
-pub(super) fn log_error(selected: &SelectedCluster, source: io::Error) -> NodeRunnerError {
-    NodeRunnerError::File { path: log_path(selected), source }
+pub(super) fn log_error(selected: &SelectedCluster, source: io::Error) -> LocalClusterError {
+    LocalClusterError::File { path: log_path(selected), source }
 }

@@ -7,7 +7,7 @@ use image_cloud_protocol::blobs::FileHash;
 use image_cloud_protocol::id::{ClusterId, LogPosition};
 
 use super::*;
-use crate::api::test_fixtures::{connect, rejection, response, start_node};
+use crate::test_fixtures::{connect, rejection, response, start_node};
 
 fn blob(content: &str) -> BlobRef {
     BlobRef { hash: FileHash(*blake3::hash(content.as_bytes()).as_bytes()), bytes: content.len() as u64 }

@@ -129,7 +129,7 @@ mod tests {
     use super::*;
     use crate::api::ClientSettings;
     use crate::api::client_core::Progress;
-    use crate::api::test_fixtures::{connect, start_node};
+    use crate::test_fixtures::{connect, start_node};
 
     #[test]
     fn congestion_names_the_rate_of_each_direction() {

@@ -2,8 +2,8 @@ use image_cloud_protocol::kv::KvItem;
 use image_cloud_protocol::problem_details::ProblemDetails;
 
 use super::*;
-use crate::api::test_fixtures::{connect, json_response, rejection, response, start_node};
-use crate::observe::test_fixtures::status;
+use crate::test_fixtures::status;
+use crate::test_fixtures::{connect, json_response, rejection, response, start_node};
 
 /// Serves a store in which `color` and `..` have the same value and revisions.
 fn store(path: &str) -> Vec<u8> {

@@ -1,7 +1,7 @@
 use image_cloud_protocol::status::ResourceWarningKind;
 
 use super::*;
-use crate::observe::test_fixtures::{overview_of, peer, status};
+use crate::test_fixtures::{overview_of, peer, status};
 
 #[test]
 fn only_an_outsider_that_no_member_lists_is_new() {

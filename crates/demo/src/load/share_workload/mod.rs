@@ -24,13 +24,14 @@ use image_cloud_base::identity::ViewKey;
 use image_cloud_base::task::spawn_blocking;
 use image_cloud_base::time::now;
 use image_cloud_client::api::new_request_id;
-use image_cloud_client::sharing::{self, ImageViewOutcome, ShareOptions};
 use image_cloud_client::{Cluster, JobAttempt, JobPlacementSource, JobSpec, SealedImageFile, UserRequestSigner};
 use image_cloud_image::{DataKey, ImageSizeLimits};
 use image_cloud_protocol::id::{NodeId, RequestId, UserId};
 use image_cloud_protocol::job::SealedImageEncoding;
 use image_cloud_protocol::sharing_api::RegisterUserRequest;
 use image_cloud_protocol::time::MonotonicTime;
+use image_cloud_sharing as sharing;
+use image_cloud_sharing::{ImageViewOutcome, ShareOptions};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 

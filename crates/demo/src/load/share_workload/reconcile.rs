@@ -7,9 +7,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use image_cloud_client::sharing::audit::{self, ImageAuditReport};
+use image_cloud_client::ImageAuditReport;
 use image_cloud_protocol::id::{RequestId, UserId};
 use image_cloud_protocol::rights::ImageRightsAction;
+use image_cloud_sharing::audit;
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of faults that get a descriptive message.

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 
 use image_cloud_client::Cluster;
 use image_cloud_client::api::keep_earlier_backup;
-use image_cloud_client::sharing::output_file::OutputDestination;
 use image_cloud_protocol::backup::BackupMetadata;
 use image_cloud_protocol::blobs::BlobRef;
 use image_cloud_protocol::units::format::{format_size, pluralize};
+use image_cloud_sharing::output_file::OutputDestination;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 

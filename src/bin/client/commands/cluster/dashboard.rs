@@ -3,13 +3,15 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use image_cloud_client::node_runner::SelectedCluster;
-use image_cloud_client::node_runner::control_socket::{self, RunnerControlRequest};
-use image_cloud_client::web::dashboard::fault_buttons::{DashboardButtonSet, KillNodeFn};
-use image_cloud_client::web::dashboard::{self, DashboardError};
+use image_cloud_admin::node_runner::control_socket;
+use image_cloud_admin::node_runner::control_socket::RunnerControlRequest;
+use image_cloud_client::selection::SelectedCluster;
 use image_cloud_demo::record::run_record::RecordedRunError;
 use image_cloud_demo::replay::{RecordedRun, open_recorded};
 use image_cloud_protocol::id::NodeId;
+use image_cloud_web::dashboard;
+use image_cloud_web::dashboard::DashboardError;
+use image_cloud_web::dashboard::fault_buttons::{DashboardButtonSet, KillNodeFn};
 use serde_json::json;
 
 use crate::support::cluster_selection::ClusterConnectionArguments;

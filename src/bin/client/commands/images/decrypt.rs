@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use image_cloud_base::config::secrets::{self, ClusterKeyRing};
 use image_cloud_client::SealedImageFile;
-use image_cloud_client::sharing::batch::{FromFile, PlannedImage};
 use image_cloud_image::{ClusterKey, ImageAccessTerms, KeyRing, UnsealedImage};
 use image_cloud_protocol::units::format::pluralize;
+use image_cloud_sharing::batch::{FromFile, PlannedImage};
 use serde_json::json;
 
 use crate::support::cluster_selection::ClusterConnectionArguments;

@@ -7,13 +7,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use image_cloud_client::Cluster;
-use image_cloud_client::sharing::batch::{BatchError, BatchOutputs, PlannedImage};
-use image_cloud_client::sharing::photos::{Photos, WithheldImage};
-use image_cloud_client::sharing::seal_batch::{OwnerTerms, SavedSeal, SealBatch, Sealer};
-use image_cloud_client::sharing::{ShareOptions, ShareWarning, UserSession, time_after};
 use image_cloud_protocol::id::UserId;
 use image_cloud_protocol::units::format::list_names;
 use image_cloud_protocol::units::parse::parse_duration;
+use image_cloud_sharing::batch::{BatchError, BatchOutputs, PlannedImage};
+use image_cloud_sharing::photos::{Photos, WithheldImage};
+use image_cloud_sharing::seal_batch::{OwnerTerms, SavedSeal, SealBatch, Sealer};
+use image_cloud_sharing::{ShareOptions, ShareWarning, UserSession, time_after};
 use serde_json::{Value, json};
 
 use crate::support::cluster_selection::ClusterConnectionArguments;

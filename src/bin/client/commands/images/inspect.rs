@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use image_cloud_client::SealedImageFile;
-use image_cloud_client::sharing::batch::{BatchError, PlannedImage};
 use image_cloud_image::SealedImageInfo;
 use image_cloud_protocol::id::ImageId;
+use image_cloud_sharing::batch::{BatchError, PlannedImage};
 use serde::Serialize;
 
 use crate::support::cluster_selection::ClusterConnectionArguments;

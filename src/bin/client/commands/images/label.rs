@@ -6,13 +6,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use image_cloud_base::time::now;
 use image_cloud_client::api::new_request_id;
-use image_cloud_client::sharing::UserSession;
-use image_cloud_client::sharing::batch::{PlannedImage, Turn, file_name, is_pipe, is_sealed_input, read_original};
-use image_cloud_client::sharing::output_file::prefixed_png_name;
 use image_cloud_client::{Cluster, Job, JobOutput, JobSpec};
 use image_cloud_protocol::job::ImageLabel;
 use image_cloud_protocol::problem_details::ProblemCode;
 use image_cloud_protocol::units::parse::integer_parser;
+use image_cloud_sharing::UserSession;
+use image_cloud_sharing::batch::{PlannedImage, Turn, file_name, is_pipe, is_sealed_input, read_original};
+use image_cloud_sharing::output_file::prefixed_png_name;
 use tokio::sync::OnceCell;
 
 use crate::support::cluster_selection::ClusterConnectionArguments;

@@ -1,6 +1,6 @@
 //! `client capacity`: shows the maximum label size for an image.
 
-use image_cloud_client::sharing::batch::{PlannedImage, is_sealed_input, read_original};
+use image_cloud_sharing::batch::{PlannedImage, is_sealed_input, read_original};
 
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::CommandError;

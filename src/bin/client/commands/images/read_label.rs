@@ -1,7 +1,7 @@
 //! `client read-label`: prints an image's label as JSON.
 
-use image_cloud_client::sharing::batch::{PlannedImage, is_sealed_input, read_any_image};
 use image_cloud_image::ImageError;
+use image_cloud_sharing::batch::{PlannedImage, is_sealed_input, read_any_image};
 
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError};

@@ -9,13 +9,13 @@ use std::time::Duration;
 use image_cloud_base::time::now;
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::jobs::PlacementPolicy;
-use image_cloud_client::sharing::output_file::{OutputDestination, OverwritePolicy};
 use image_cloud_client::{Cluster, ImageOwnershipTerms, Job, JobOutput, JobSpec, UserRequestSigner};
 use image_cloud_image::{ImageSizeLimits, test_images};
 use image_cloud_protocol::id::NodeId;
 use image_cloud_protocol::problem_details::ProblemCode;
 use image_cloud_protocol::units::parse::integer_parser;
 use image_cloud_protocol::user::BodyHash;
+use image_cloud_sharing::output_file::{OutputDestination, OverwritePolicy};
 use serde_json::json;
 
 use crate::support::cluster_selection::ClusterConnectionArguments;

@@ -11,16 +11,16 @@ use std::time::Duration;
 use comfy_table::Table;
 use image_cloud_base::cli::ShellSyntax;
 use image_cloud_base::terminal::one_line;
-use image_cloud_client::sharing::albums::AlbumEdit;
-use image_cloud_client::sharing::batch::{BatchInputs, is_pipe};
-use image_cloud_client::sharing::photos::WithheldImage;
-use image_cloud_client::sharing::{
-    Album, ImageSource, LinkRecipient, ShareError, ShareOutcome, ShareWarning, UserSession, parse_display_name,
-};
 use image_cloud_image::PreviewKind;
 use image_cloud_protocol::id::ImageId;
 use image_cloud_protocol::units::format::pluralize;
 use image_cloud_protocol::units::parse::parse_duration;
+use image_cloud_sharing::albums::AlbumEdit;
+use image_cloud_sharing::batch::{BatchInputs, is_pipe};
+use image_cloud_sharing::photos::WithheldImage;
+use image_cloud_sharing::{
+    Album, ImageSource, LinkRecipient, ShareError, ShareOutcome, ShareWarning, UserSession, parse_display_name,
+};
 
 use crate::commands::sharing::share::PreviewSharpnessArgument;
 use crate::commands::sharing::share_output::SharePrinter;

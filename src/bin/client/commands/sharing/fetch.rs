@@ -8,11 +8,11 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use image_cloud_client::p2p::{IncomingOffer, P2pHttpClients, fetch};
-use image_cloud_client::sharing::output_file::ensure_output_directory;
-use image_cloud_client::sharing::{DecryptedInboxItem, UserSession};
 use image_cloud_protocol::id::{ImageId, UserId};
 use image_cloud_protocol::inbox::{InboxItemKind, InboxItemState};
+use image_cloud_sharing::output_file::ensure_output_directory;
+use image_cloud_sharing::p2p::{IncomingOffer, P2pHttpClients, fetch};
+use image_cloud_sharing::{DecryptedInboxItem, UserSession};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 

@@ -7,14 +7,14 @@ use std::cell::RefCell;
 use std::path::absolute;
 
 use image_cloud_base::diagnostic;
-use image_cloud_client::sharing::DecryptedInboxItem;
-use image_cloud_client::sharing::batch::{PlannedImage, file_name};
-use image_cloud_client::sharing::photos::{Photos, WithheldImage};
 use image_cloud_protocol::id::{ImageId, UserId};
 use image_cloud_protocol::inbox::{InboxItem, InboxItemKind, InboxItemState, InboxRequest, InboxResponse};
 use image_cloud_protocol::rights::MAX_VIEWS;
 use image_cloud_protocol::units::format::pluralize;
 use image_cloud_protocol::units::parse::integer_parser;
+use image_cloud_sharing::DecryptedInboxItem;
+use image_cloud_sharing::batch::{PlannedImage, file_name};
+use image_cloud_sharing::photos::{Photos, WithheldImage};
 
 use crate::commands::sharing::inbox_selection::{InboxItemsArgument, describe_item, image_name};
 use crate::commands::sharing::lost_images::warn_about_lost_images;

@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 
-use image_cloud_client::sharing::{DecryptedInboxItem, DecryptedShareLink, UserSession};
 use image_cloud_protocol::id::UserId;
 use image_cloud_protocol::inbox::{InboxItem, InboxItemKind, InboxItemState};
 use image_cloud_protocol::units::format::pluralize;
+use image_cloud_sharing::{DecryptedInboxItem, DecryptedShareLink, UserSession};
 
 use crate::support::confirm::confirm;
 use crate::support::exit_codes::{CliExitCode, CommandError};

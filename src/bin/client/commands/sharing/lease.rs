@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use image_cloud_client::sharing::batch::PlannedImage;
-use image_cloud_client::sharing::{LeaseBatch, ReturnBatch, ViewLeaseReceipt};
 use image_cloud_protocol::rights::MAX_VIEWS;
 use image_cloud_protocol::units::format;
 use image_cloud_protocol::units::parse::{integer_parser, parse_duration};
+use image_cloud_sharing::batch::PlannedImage;
+use image_cloud_sharing::{LeaseBatch, ReturnBatch, ViewLeaseReceipt};
 use serde_json::json;
 
 use crate::commands::sharing::view::format_views_left;

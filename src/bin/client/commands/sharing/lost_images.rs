@@ -1,9 +1,9 @@
 //! Warns the owner about shared images that the cluster has lost.
 
-use image_cloud_client::sharing::UserSession;
 use image_cloud_protocol::blobs::LostShare;
 use image_cloud_protocol::id::ImageId;
 use image_cloud_protocol::units::format::{format_list, pluralize};
+use image_cloud_sharing::UserSession;
 
 use crate::support::report::warn;
 

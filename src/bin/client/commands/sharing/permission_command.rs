@@ -4,14 +4,12 @@ use std::cell::Cell;
 use std::path::Path;
 use std::time::Duration;
 
-use image_cloud_client::sharing::batch::{BatchError, PlannedImage};
-use image_cloud_client::sharing::photos::{
-    AppliedChange, PermissionChange, PermissionChanges, WithheldImage, WithheldReason,
-};
-use image_cloud_client::sharing::{RemovedGrantee, ShareError, SharingError};
 use image_cloud_protocol::id::RequestId;
 use image_cloud_protocol::units::format::{list_names, pluralize};
 use image_cloud_protocol::user::UnixMillis;
+use image_cloud_sharing::batch::{BatchError, PlannedImage};
+use image_cloud_sharing::photos::{AppliedChange, PermissionChange, PermissionChanges, WithheldImage, WithheldReason};
+use image_cloud_sharing::{RemovedGrantee, ShareError, SharingError};
 use serde_json::json;
 
 use super::view::format_views_left;

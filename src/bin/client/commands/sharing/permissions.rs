@@ -4,10 +4,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use image_cloud_client::api::new_request_id;
-use image_cloud_client::sharing::batch::PlannedImage;
-use image_cloud_client::sharing::photos::PermissionChange;
 use image_cloud_protocol::rights::{ImageRightsAction, MAX_VIEWS};
 use image_cloud_protocol::units::parse::{integer_parser, parse_duration};
+use image_cloud_sharing::batch::PlannedImage;
+use image_cloud_sharing::photos::PermissionChange;
 
 use super::permission_command::{
     PermissionChangeArguments, PermissionCommand, SUMMARY_VERB, check_request_id, request_error,

@@ -6,12 +6,12 @@ use comfy_table::Table;
 use image_cloud_base::diagnostic;
 use image_cloud_base::terminal::one_line;
 use image_cloud_client::api::new_request_id;
-use image_cloud_client::sharing::UserNames;
-use image_cloud_client::sharing::batch::PlannedImage;
-use image_cloud_client::sharing::closed_links::{ClosedLinks, closed_balance, closed_links};
 use image_cloud_protocol::id::UserId;
 use image_cloud_protocol::rights::ViewBalance;
 use image_cloud_protocol::sharing_api::RightsInfo;
+use image_cloud_sharing::UserNames;
+use image_cloud_sharing::batch::PlannedImage;
+use image_cloud_sharing::closed_links::{ClosedLinks, closed_balance, closed_links};
 
 use crate::commands::sharing::share_links::format_count;
 use crate::commands::sharing::view_history::ImageQueryArguments;

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use image_cloud_base::platform::process::SignalKind;
-use image_cloud_client::p2p::P2pServer;
-use image_cloud_client::sharing::DecryptedInboxItem;
-use image_cloud_client::web::gallery::GalleryAppState;
+use image_cloud_sharing::DecryptedInboxItem;
+use image_cloud_sharing::p2p::P2pServer;
+use image_cloud_web::gallery::GalleryAppState;
 use serde_json::json;
 
 use crate::support::cluster_selection::ClusterConnectionArguments;

@@ -4,15 +4,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use image_cloud_base::time::unix_millis;
-use image_cloud_client::sharing::batch::{BatchInputs, is_pipe};
-use image_cloud_client::sharing::output_file::{OutputDestination, default_sealed_name};
-use image_cloud_client::sharing::photos::WithheldImage;
-use image_cloud_client::sharing::{
-    ClusterStorage, ImageSource, LinkRecipient, ShareEvent, ShareRequest, SharedImage, parse_display_name,
-};
 use image_cloud_image::PreviewKind;
 use image_cloud_protocol::inbox::INBOX_ITEM_TTL_MS;
 use image_cloud_protocol::units::parse::parse_duration;
+use image_cloud_sharing::batch::{BatchInputs, is_pipe};
+use image_cloud_sharing::output_file::{OutputDestination, default_sealed_name};
+use image_cloud_sharing::photos::WithheldImage;
+use image_cloud_sharing::{
+    ClusterStorage, ImageSource, LinkRecipient, ShareEvent, ShareRequest, SharedImage, parse_display_name,
+};
 
 use crate::commands::sharing::share_output::SharePrinter;
 use crate::support::cluster_selection::ClusterConnectionArguments;

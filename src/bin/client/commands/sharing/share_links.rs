@@ -2,8 +2,8 @@
 
 use comfy_table::Table;
 use image_cloud_base::terminal::one_line;
-use image_cloud_client::sharing::DecryptedShareLink;
 use image_cloud_protocol::rights::{MAX_VIEWS, ViewBalance};
+use image_cloud_sharing::DecryptedShareLink;
 
 use crate::commands::sharing::lost_images::warn_about_lost_images;
 use crate::support::cluster_selection::ClusterConnectionArguments;

@@ -4,12 +4,12 @@ use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use image_cloud_client::Cluster;
-use image_cloud_client::sharing::output_file::OutputDestination;
-use image_cloud_client::sharing::{
+use image_cloud_protocol::units::format::{list_names, pluralize};
+use image_cloud_sharing::output_file::OutputDestination;
+use image_cloud_sharing::{
     AlbumRemoval, LinkChange, SentOffer, ShareError, ShareEvent, ShareFailure, ShareOutcome, ShareWarning, SharedImage,
     SharedLink, UserSession,
 };
-use image_cloud_protocol::units::format::{list_names, pluralize};
 use serde_json::{Value, json};
 
 use crate::support::batch::Batch;

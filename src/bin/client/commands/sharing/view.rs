@@ -3,13 +3,13 @@
 use std::path::{Path, PathBuf};
 
 use image_cloud_client::SealedImageFile;
-use image_cloud_client::sharing::batch::{BatchInputs, BatchOutputs, PlannedImage};
-use image_cloud_client::sharing::output_file::{OutputWriteError, ensure_output_directory};
-use image_cloud_client::sharing::view_batch::{ViewBatch, ViewedImage, Viewer, ViewsLeft};
-use image_cloud_client::sharing::{ViewOutputTarget, save_cover};
 use image_cloud_protocol::id::ImageId;
 use image_cloud_protocol::rights::{MAX_VIEWS, ViewBalance};
 use image_cloud_protocol::units::format::pluralize;
+use image_cloud_sharing::batch::{BatchInputs, BatchOutputs, PlannedImage};
+use image_cloud_sharing::output_file::{OutputWriteError, ensure_output_directory};
+use image_cloud_sharing::view_batch::{ViewBatch, ViewedImage, Viewer, ViewsLeft};
+use image_cloud_sharing::{ViewOutputTarget, save_cover};
 use serde_json::{Value, json};
 
 use crate::support::cluster_selection::ClusterConnectionArguments;

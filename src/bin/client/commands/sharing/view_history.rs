@@ -6,17 +6,18 @@ use std::collections::BTreeMap;
 
 use comfy_table::Table;
 use image_cloud_base::terminal::one_line;
+use image_cloud_client::ImageAuditReport;
 use image_cloud_client::keystore::CatalogEntry;
-use image_cloud_client::sharing::audit::{ImageAuditReport, verify};
-use image_cloud_client::sharing::batch::PlannedImage;
-use image_cloud_client::sharing::closed_links::{ClosedLinks, closed_links};
-use image_cloud_client::sharing::open_images::{Recipients, find_recipients, open_images};
-use image_cloud_client::sharing::photos::Photos;
-use image_cloud_client::sharing::{UserNames, UserSession};
 use image_cloud_protocol::id::{ImageId, UserId};
 use image_cloud_protocol::rights::{ImageAuditEntry, ImageRightsAction, MAX_VIEWS};
 use image_cloud_protocol::sharing_api::OwnedImage;
 use image_cloud_protocol::units::format::pluralize;
+use image_cloud_sharing::audit::verify;
+use image_cloud_sharing::batch::PlannedImage;
+use image_cloud_sharing::closed_links::{ClosedLinks, closed_links};
+use image_cloud_sharing::open_images::{Recipients, find_recipients, open_images};
+use image_cloud_sharing::photos::Photos;
+use image_cloud_sharing::{UserNames, UserSession};
 use serde_json::json;
 
 use crate::commands::sharing::lost_images::warn_about_lost_images;

@@ -4,15 +4,16 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use image_cloud_admin::joining::join_as_administrator;
+use image_cloud_admin::joining::read_code::read_code;
 use image_cloud_base::output::write_diagnostic;
-use image_cloud_client::joining::join_as_administrator;
-use image_cloud_client::joining::read_code::read_code;
 use image_cloud_client::selection::record_invitation;
-use image_cloud_client::sharing::{self, RegistrationOptions};
 use image_cloud_client::{ClientCredentials, ClientSettings, Cluster};
 use image_cloud_protocol::id::ClusterId;
 use image_cloud_protocol::invitation::{InvitationCode, encode_secret};
 use image_cloud_protocol::join::{JoinCode, PastedCode};
+use image_cloud_sharing as sharing;
+use image_cloud_sharing::RegistrationOptions;
 use serde_json::json;
 
 use crate::commands::users::register::backup_hint;

@@ -9,9 +9,9 @@ use image_cloud_base::platform::fs::{create_private_file, sync_file};
 use image_cloud_base::terminal::StandardStream;
 use image_cloud_client::api::new_request_id;
 use image_cloud_client::keystore::UserIdentity;
-use image_cloud_client::sharing::output_file::{OutputDestination, OverwritePolicy};
-use image_cloud_client::sharing::photos::{Photos, RecordWarning};
-use image_cloud_client::sharing::{SharingError, UserSession};
+use image_cloud_sharing::output_file::{OutputDestination, OverwritePolicy};
+use image_cloud_sharing::photos::{Photos, RecordWarning};
+use image_cloud_sharing::{SharingError, UserSession};
 use serde_json::json;
 
 use crate::support::cluster_selection::ClusterConnectionArguments;

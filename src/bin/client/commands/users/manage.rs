@@ -7,11 +7,11 @@ use image_cloud_base::diagnostic;
 use image_cloud_base::terminal::StandardStream;
 use image_cloud_base::time::unix_millis;
 use image_cloud_client::api::new_request_id;
-use image_cloud_client::sharing::SharingError;
 use image_cloud_client::{Cluster, UserRequestSigner};
 use image_cloud_protocol::problem_details::ProblemCode;
 use image_cloud_protocol::units::parse::parse_duration;
 use image_cloud_protocol::user::{UnixMillis, User};
+use image_cloud_sharing::SharingError;
 use tokio::time::sleep;
 
 use crate::commands::users::register::parse_name;

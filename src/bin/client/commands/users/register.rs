@@ -8,9 +8,10 @@ use std::path::{Path, PathBuf};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::config::secrets::read_secret;
-use image_cloud_client::sharing::{self, RegistrationOptions};
 use image_cloud_protocol::invitation::{InvitationCode, ParseInvitationError};
 use image_cloud_protocol::user::check_name;
+use image_cloud_sharing as sharing;
+use image_cloud_sharing::RegistrationOptions;
 
 use crate::support::cluster_selection::ClusterConnectionArguments;
 use crate::support::exit_codes::{CliExitCode, CommandError};

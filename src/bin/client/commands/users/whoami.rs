@@ -1,9 +1,9 @@
 //! `client whoami`: shows the local identity and whether the cluster accepts its keys.
 
 use image_cloud_client::api::new_request_id;
-use image_cloud_client::sharing::UserSession;
 use image_cloud_protocol::id::{ClusterId, UserId, UserKeyId};
 use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_sharing::UserSession;
 use serde::Serialize;
 
 use crate::support::cluster_selection::ClusterConnectionArguments;

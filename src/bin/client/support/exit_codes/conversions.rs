@@ -2,18 +2,18 @@
 //!
 //! A message has the form "what failed; hint: next step", with any number of hints.
 
+use image_cloud_admin::joining::JoinError;
 use image_cloud_base::config::ConfigError;
 use image_cloud_base::config::secrets::SecretsError;
-use image_cloud_client::joining::JoinError;
 use image_cloud_client::keystore::ViewLeaseError;
-use image_cloud_client::node_runner::NodeRunnerError;
-use image_cloud_client::p2p::P2pTransferError;
-use image_cloud_client::sharing::batch::BatchError;
-use image_cloud_client::sharing::output_file::OutputWriteError;
-use image_cloud_client::sharing::{ShareError, SharingError};
+use image_cloud_client::selection::LocalClusterError;
 use image_cloud_client::{ClientError, JobError, NodeRequestError};
 use image_cloud_image::ImageError;
 use image_cloud_protocol::problem_details::ProblemCode;
+use image_cloud_sharing::batch::BatchError;
+use image_cloud_sharing::output_file::OutputWriteError;
+use image_cloud_sharing::p2p::P2pTransferError;
+use image_cloud_sharing::{ShareError, SharingError};
 
 use super::{CliExitCode, CommandError, all_withheld_error, exit_for_io, insert_before_hints};
 use crate::support::image_hints::{input_name, labeled_image_hint};
@@ -106,12 +106,12 @@ impl From<ConfigError> for CommandError {
     }
 }
 
-impl From<NodeRunnerError> for CommandError {
-    fn from(error: NodeRunnerError) -> Self {
+impl From<LocalClusterError> for CommandError {
+    fn from(error: LocalClusterError) -> Self {
         match error {
-            NodeRunnerError::Config(error) => error.into(),
-            NodeRunnerError::Secrets(error) => error.into(),
-            NodeRunnerError::Client(error) => error.into(),
+            LocalClusterError::Config(error) => error.into(),
+            LocalClusterError::Secrets(error) => error.into(),
+            LocalClusterError::Client(error) => error.into(),
             error => CommandError::new(CliExitCode::Failure, error.to_string()),
         }
     }
