@@ -338,6 +338,17 @@ fn crates_depend_only_on_lower_crates() {
 }
 
 #[test]
+fn pure_crates_depend_on_no_runtime_tls_or_command_line_crate() {
+    for name in ["protocol", "load", "core", "image"] {
+        let manifest = read(format!("crates/{name}/Cargo.toml"));
+        for line in manifest.lines().take_while(|line| *line != "[dev-dependencies]") {
+            let is_impure = ["tokio", "actix", "rustls", "reqwest", "clap"].iter().any(|word| line.starts_with(word));
+            assert!(!is_impure, "{name} depends on {line}");
+        }
+    }
+}
+
+#[test]
 fn modules_import_only_lower_layers() {
     let mut violations = Vec::new();
     for module in MODULES.iter() {
