@@ -59,7 +59,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "jobs",
             "actor",
             "services",
-            "http admin",
+            "http offline",
             "daemon",
         ],
     ),

@@ -22,13 +22,13 @@
 extern crate image_cloud_base;
 
 pub mod actor;
-pub mod admin;
 mod cluster_upgrade;
 mod console;
 pub mod daemon;
 pub mod data_dir;
 pub mod http;
 pub mod jobs;
+pub mod offline;
 mod panic_injection;
 mod pause;
 pub mod raft;

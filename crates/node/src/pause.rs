@@ -14,7 +14,7 @@
 //! | in a socket between a follower and the leader, at either end | `transport/peer_pauses.rs` |
 //! | in the leader's queue | `raft/proposals.rs` |
 //!
-//! Membership changes and upgrades bypass that queue, so `services/members.rs` and `cluster_upgrade.rs` check them.
+//! Membership changes and upgrades bypass that queue, so `services/members/mod.rs` and `cluster_upgrade.rs` check them.
 
 use std::io::{self, ErrorKind};
 use std::net::TcpListener;

@@ -10,7 +10,7 @@ use image_cloud_admin::node_runner::control_socket::RunnerControlRequest;
 use image_cloud_base::diagnostic;
 use image_cloud_client::selection::{LocalClusterError, SelectedCluster};
 use image_cloud_client::{ClientCredentials, ClientSettings, Cluster, NodeAddress};
-use image_cloud_node::admin::NodeError;
+use image_cloud_node::offline::NodeError;
 use image_cloud_protocol::id::NodeId;
 use tokio::runtime;
 

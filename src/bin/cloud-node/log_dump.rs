@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use image_cloud_base::terminal::terminal_width;
 use image_cloud_client::observe::RaftLogComparison;
-use image_cloud_node::admin::NodeError;
 use image_cloud_node::data_dir::DataDir;
+use image_cloud_node::offline::NodeError;
 use image_cloud_protocol::log_tail::MAX_ENTRIES;
 use image_cloud_protocol::units::parse::integer_parser;
 

@@ -39,10 +39,10 @@ use image_cloud_base::config::{ClusterConfig, ConfiguredNode, parse_with_command
 use image_cloud_base::exit_code;
 use image_cloud_base::output::print_result;
 use image_cloud_client::selection::{LocalClusterError, SelectedCluster};
-use image_cloud_node::admin::key_command::{self, ClusterKeyLocation};
-use image_cloud_node::admin::reset::{reset, reset_all};
-use image_cloud_node::admin::{NodeError, init};
 use image_cloud_node::daemon::init_command_logging;
+use image_cloud_node::offline::key_command::ClusterKeyLocation;
+use image_cloud_node::offline::reset::{reset, reset_all};
+use image_cloud_node::offline::{NodeError, init, key_command};
 use image_cloud_protocol::id::{KeyId, NodeId};
 
 use local_cluster::{ClusterPathArguments, NodeSelector};

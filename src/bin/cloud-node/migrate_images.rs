@@ -6,8 +6,8 @@ use std::time::Duration;
 use image_cloud_base::config::BucketUrl;
 use image_cloud_base::diagnostic;
 use image_cloud_base::time::now;
-use image_cloud_node::admin::NodeError;
-use image_cloud_node::admin::migrate_images::migrate_images;
+use image_cloud_node::offline::NodeError;
+use image_cloud_node::offline::migrate_images::migrate_images;
 use image_cloud_protocol::units::format::format_size;
 use indicatif::{ProgressBar, ProgressStyle};
 

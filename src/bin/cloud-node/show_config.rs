@@ -4,8 +4,8 @@ use clap::error::ErrorKind;
 use clap::{ArgMatches, CommandFactory};
 use image_cloud_base::cli::exit_with_parser_message;
 use image_cloud_base::config;
-use image_cloud_node::admin::NodeError;
 use image_cloud_node::daemon::init_command_logging;
+use image_cloud_node::offline::NodeError;
 
 use crate::env_args::ArgsWithEnv;
 use crate::generated_settings::warn_about_overrides;

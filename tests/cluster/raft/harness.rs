@@ -130,7 +130,7 @@ impl PeerMessageHandler for TestPeerMessageHandler {
         self.raft.receive(from, request).await
     }
 
-    async fn kept(&self, _: MemberId, _: BlobRequest) -> BlobResponse {
+    async fn blob_request(&self, _: MemberId, _: BlobRequest) -> BlobResponse {
         BlobResponse::Missing
     }
 }

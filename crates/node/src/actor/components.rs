@@ -13,11 +13,11 @@ pub(crate) struct NodeActorComponents {
     /// State shared with other threads.
     pub shared: Arc<SharedNodeState>,
     /// Keys and limits for the image workers.
-    pub tools: Arc<WorkerContext>,
+    pub worker_context: Arc<WorkerContext>,
     /// The queue of image jobs.
-    pub desk: JobQueue,
+    pub jobs: JobQueue,
     /// Connections to peers.
-    pub links: PeerPool,
+    pub peers: PeerPool,
     /// Blocks peer traffic during a simulated failure.
     pub gate: FailureGate,
     pub raft: RaftNode,

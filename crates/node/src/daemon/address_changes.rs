@@ -16,7 +16,7 @@ use image_cloud_protocol::membership::MemberAddresses;
 
 use super::discovery::CONTACT_WINDOW;
 use super::own_address::network_host;
-use crate::admin::NodeError;
+use crate::offline::NodeError;
 use crate::services::MembershipService;
 use crate::state::SharedNodeState;
 
@@ -39,7 +39,7 @@ pub async fn track_address_changes(service: MembershipService, mut hinted_hosts:
         if is_back_in_cluster {
             hinted_hosts.clear();
         }
-        service.links.set_search_hosts(search_hosts(&hinted_hosts, moved_from.as_ref(), advertised_address));
+        service.peers.set_search_hosts(search_hosts(&hinted_hosts, moved_from.as_ref(), advertised_address));
         ticker.tick().await;
 
         let moved = find_moved_members(&service);
@@ -105,7 +105,7 @@ pub async fn wait_for_original(service: &MembershipService) -> NodeError {
         let recorded = memberships.borrow().places.get(&shared.member).cloned();
         if let Some(recorded) = recorded
             && is_on_other_computer(&recorded, &shared.place)
-            && service.links.responds_at(shared.member, &recorded.peer).await
+            && service.peers.responds_at(shared.member, &recorded.peer).await
         {
             return copy_error(shared.node(), &recorded);
         }
@@ -142,7 +142,7 @@ fn find_moved_members(service: &MembershipService) -> Vec<(MemberId, MemberAddre
     let mut moved = Vec::new();
     for (member, recorded) in recorded_addresses {
         let advertised =
-            if member == shared.member { Some(shared.place.clone()) } else { service.links.verified_addresses(member) };
+            if member == shared.member { Some(shared.place.clone()) } else { service.peers.verified_addresses(member) };
         let Some(advertised) = advertised else { continue };
         // Ignore wildcard addresses and changes between loopback and non-loopback: other members may be unable to reach
         // the new address.

@@ -2,7 +2,7 @@
 
 use image_cloud_base::config::{ClusterConfig, ConfiguredNode, HttpTlsMode, JoinedNode};
 
-use crate::admin::NodeError;
+use crate::offline::NodeError;
 
 /// Rejects non-loopback addresses if the node has only single-machine secrets. Returns a warning if HTTP is not encrypted.
 pub(super) fn check(config: &ClusterConfig, node: &ConfiguredNode) -> Result<Option<String>, NodeError> {

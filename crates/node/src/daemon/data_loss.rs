@@ -27,7 +27,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Staleness is reported by the leader or was recorded by an earlier run. It is persisted, because a later leader could
 /// not detect it. This function never returns, because the node keeps running without Raft.
 pub async fn stop_if_data_is_stale(directory: &Arc<DataDir>, node: &Node) -> Infallible {
-    let mut local_status = node.membership.links.membership_status();
+    let mut local_status = node.membership.peers.membership_status();
     let stale_status = local_status.wait_for(|status| status.stale_data().is_some()).await;
     if let Some(stale_data) = stale_status.ok().and_then(|status| status.stale_data()) {
         let member = directory.member();
@@ -58,7 +58,7 @@ pub async fn monitor_quorum_loss(node: &Node) -> Infallible {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         // The list is empty as long as the voters with data still form a quorum.
-        let voters_without_data = lost_majority(&node.membership.links, &node.ledger.raft, shared);
+        let voters_without_data = lost_majority(&node.membership.peers, &node.ledger.raft, shared);
         let is_confirmed = voters_without_data == last_observed;
         if is_confirmed && voters_without_data != last_reported {
             if !voters_without_data.is_empty() {

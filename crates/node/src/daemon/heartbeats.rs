@@ -26,7 +26,6 @@ pub async fn send_heartbeats(node: Arc<Node>, settings: HeartbeatSettings) {
     let raft = &node.ledger.raft;
     let raft_views = raft.views();
     let mut ticker = Ticker::new(interval);
-    let job_queue = &node.desk;
     for sequence in 1.. {
         ticker.tick().await;
         // Tests can make this task panic or exit here.
@@ -40,7 +39,7 @@ pub async fn send_heartbeats(node: Arc<Node>, settings: HeartbeatSettings) {
             return;
         }
 
-        let sample = job_queue.sample_load();
+        let sample = node.jobs.sample_load();
         let node_view = node.shared.view();
         let last_log = raft_views.borrow().last_log;
         // The actor prepared the acknowledgments of the peers' heartbeats earlier, so adjust their times to now.
@@ -63,6 +62,6 @@ pub async fn send_heartbeats(node: Arc<Node>, settings: HeartbeatSettings) {
         };
 
         let report = LoadReport { disk_headroom_bytes: Some(raft.disk_headroom()), ..report };
-        node.membership.links.heartbeat(heartbeat, report, acks, &plan);
+        node.membership.peers.heartbeat(heartbeat, report, acks, &plan);
     }
 }

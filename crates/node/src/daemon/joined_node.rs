@@ -12,7 +12,7 @@ use image_cloud_protocol::membership::MemberAddresses;
 use tokio::sync::watch;
 
 use super::options::NodeOptions;
-use crate::admin::NodeError;
+use crate::offline::NodeError;
 
 /// Saves each membership, until Raft stops.
 pub async fn save_memberships(options: NodeOptions, member: MemberId, mut memberships: watch::Receiver<Membership>) {

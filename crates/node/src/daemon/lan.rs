@@ -11,8 +11,8 @@ use image_cloud_base::config::{ClusterConfig, ConfiguredNode};
 use image_cloud_base::platform::net;
 
 use super::options::{NodeOptions, bind};
-use crate::admin::NodeError;
 use crate::http::{self, HttpAccessPolicy, HttpListener, HttpServerSettings, ServerCertificate};
+use crate::offline::NodeError;
 use crate::transport::lan_addresses;
 
 /// Returns the LAN addresses to listen on: `requested`, or the detected addresses if it is empty.

@@ -21,8 +21,8 @@ use super::address_changes::copy_error;
 use super::options::NodeOptions;
 use super::raft_log_source::WeakRaftHandle;
 use super::settings::{connect_timeout, raft_settings};
-use crate::admin::NodeError;
 use crate::data_dir::DataDir;
+use crate::offline::NodeError;
 use crate::raft::{RaftNode, RaftTransport, TransportError};
 use crate::transport::{FailureGate, NetworkFaults, NodeTlsConfig, PeerPool, RpcError, TransportConfig};
 

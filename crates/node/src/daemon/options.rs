@@ -12,7 +12,7 @@ use image_cloud_protocol::address::HostAndPort;
 use image_cloud_protocol::id::NodeId;
 use image_cloud_protocol::membership::MemberAddresses;
 
-use crate::admin::NodeError;
+use crate::offline::NodeError;
 use crate::transport::dns::resolve_blocking;
 
 #[derive(Clone, Debug)]

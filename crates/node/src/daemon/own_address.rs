@@ -15,7 +15,7 @@ use image_cloud_protocol::id::NodeId;
 
 use super::options::NodeOptions;
 use super::shutdown::{ParentProcess, wait_for_exit_request};
-use crate::admin::NodeError;
+use crate::offline::NodeError;
 use crate::transport::lan_addresses::address_toward;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

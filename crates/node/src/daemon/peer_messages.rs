@@ -69,7 +69,7 @@ impl PeerMessageHandler for InboundPeerHandler {
         if self.discovery_host.is_some() && self.node.remote_members().contains(&member) {
             self.node.shared.reachability.reached_address.send_replace(self.discovery_host);
         }
-        self.node.membership.links.record_heartbeat(member);
+        self.node.membership.peers.record_heartbeat(member);
         if let Some(bytes) = received.report.and_then(|report| report.disk_headroom_bytes) {
             self.node.ledger.raft.record_disk_headroom(member, bytes);
         }
@@ -79,7 +79,7 @@ impl PeerMessageHandler for InboundPeerHandler {
     }
 
     fn connected(&self, member: MemberId, source: IpAddr) {
-        self.node.membership.links.record_source(member, source);
+        self.node.membership.peers.record_source(member, source);
     }
 
     fn closed(&self, member: MemberId) {
@@ -117,7 +117,7 @@ impl PeerMessageHandler for InboundPeerHandler {
     }
 
     /// Handles a request about blobs, the stored image files.
-    async fn kept(&self, from: MemberId, request: BlobRequest) -> BlobResponse {
-        self.node.kept.handle_request(from, request).await
+    async fn blob_request(&self, from: MemberId, request: BlobRequest) -> BlobResponse {
+        self.node.blobs.handle_request(from, request).await
     }
 }

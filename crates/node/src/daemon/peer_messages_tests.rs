@@ -66,7 +66,7 @@ async fn check_refused_campaign(handler: &InboundPeerHandler) {
 /// The watchdog and the locator act only on an unreachable host, so this reads their state. Their tasks share the
 /// test's thread, and cannot change it meanwhile.
 fn check_transport(handler: &InboundPeerHandler, config: &ClusterConfig) {
-    let peers = &handler.node.membership.links;
+    let peers = &handler.node.membership.peers;
     let places = BTreeMap::from([(PEER, config.nodes[1].addresses())]);
     peers.update_membership(&Membership { places, ..Membership::default() });
     let has_state = |state: &str| format!("{peers:?}").contains(state);

@@ -229,7 +229,7 @@ fn check_peers(keys: &mut Keys, config: &ClusterConfig, node: &Node) {
     assert_eq!(heartbeats.workers, keys.get::<u32>("jobs.workers"));
     assert_eq!(format!("{:?}", heartbeats.filter), format!("{:?}", HeartbeatFilter::new(interval, suspicion)));
     let connect_timeout = keys.duration("election.raft_election_max_ms") / 4;
-    let peers = format!("{:?}", node.membership.links);
+    let peers = format!("{:?}", node.membership.peers);
     assert!(peers.contains(&format!("connect_timeout: {connect_timeout:?},")));
     assert_eq!(node.ledger.lost_after, suspicion);
     assert_eq!(*node.ledger.first_nodes, [NodeId(1), NodeId(2)]);
@@ -248,11 +248,11 @@ fn check_jobs(keys: &mut Keys, config: &ClusterConfig, node: &Node) {
         smoothing: Duration::from_millis(500),
     };
     assert_eq!(settings::job_admission_settings(config), admission);
-    assert_eq!(node.desk.free_decode_bytes(), keys.bytes("limits.decode_memory_mib"));
+    assert_eq!(node.jobs.free_decode_bytes(), keys.bytes("limits.decode_memory_mib"));
     assert_eq!(node.shared.settings.waiting_per_worker, Some(admission.waiting_per_worker));
     assert_eq!(node.shared.settings.simulated_delay_ms, Some(keys.get("jobs.simulated_delay_ms")));
 
-    let workers = &node.rights.tools;
+    let workers = &node.rights.worker_context;
     assert_eq!(workers.simulated_delay, keys.duration("jobs.simulated_delay_ms"));
     let limits = ImageSizeLimits {
         original_bytes: keys.bytes("limits.original_mib"),
@@ -262,14 +262,14 @@ fn check_jobs(keys: &mut Keys, config: &ClusterConfig, node: &Node) {
         ..ImageSizeLimits::default()
     };
     assert_eq!(workers.limits, limits);
-    assert_eq!(*node.desk.image_limits(), limits);
+    assert_eq!(*node.jobs.image_limits(), limits);
     let cover_file = std::fs::read(keys.get::<PathBuf>("jobs.cover")).unwrap();
     let cover = image_cloud_image::CoverImage::from_file(&cover_file, &limits).unwrap();
     assert_eq!(format!("{:?}", workers.cover), format!("{cover:?}"));
 }
 
 fn check_http(keys: &mut Keys, server: &HttpServerSettings, node: &Node) {
-    assert_eq!(node.ledger.rules.tls, keys.get::<HttpTlsMode>("http.tls"));
+    assert_eq!(node.ledger.http_config.tls, keys.get::<HttpTlsMode>("http.tls"));
     assert!(server.tls.is_some());
     assert!(server.access.every_call);
     assert_eq!(server.access.hosts, keys.get::<Vec<String>>("http.hosts"));
@@ -282,16 +282,19 @@ fn check_http(keys: &mut Keys, server: &HttpServerSettings, node: &Node) {
 }
 
 fn check_blobs(keys: &mut Keys, node: &Node) {
-    let blobs = &node.kept;
-    assert_eq!(blobs.store.directory, keys.get::<PathBuf>("kept").join("kept"));
-    assert_eq!(blobs.store.reserved, keys.bytes("limits.kept_free_mib"));
-    assert_eq!(blobs.most_user_bytes, keys.bytes("limits.kept_user_mib"));
-    assert_eq!(blobs.most_bytes, keys.bytes("limits.sealed_mib") + settings::MIB, "a blob also holds a preview");
+    assert_eq!(node.blobs.store.directory, keys.get::<PathBuf>("kept").join("kept"));
+    assert_eq!(node.blobs.store.reserved, keys.bytes("limits.kept_free_mib"));
+    assert_eq!(node.blobs.max_user_bytes, keys.bytes("limits.kept_user_mib"));
+    assert_eq!(
+        node.blobs.max_blob_bytes,
+        keys.bytes("limits.sealed_mib") + settings::MIB,
+        "a blob also holds a preview"
+    );
 }
 
 fn check_share_links(keys: &mut Keys, config: &ClusterConfig, node: &Node) {
-    assert_eq!(node.link_place.address, keys.get::<String>("links.address"));
-    assert!(node.link_place.is_public);
+    assert_eq!(node.link_base_url.address, keys.get::<String>("links.address"));
+    assert!(node.link_base_url.is_public);
 
     let mut without_address = config.clone();
     without_address.links.address = None;

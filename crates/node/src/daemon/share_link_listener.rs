@@ -6,8 +6,8 @@ use std::sync::Arc;
 use image_cloud_base::config::ClusterConfig;
 use image_cloud_protocol::membership::SHARE_LINK_PORT_OFFSET;
 
-use crate::admin::NodeError;
 use crate::http;
+use crate::offline::NodeError;
 use crate::services::{Node, ShareLinkBaseUrl};
 
 fn share_link_port(http_port: u16) -> Option<u16> {

@@ -131,8 +131,7 @@ async fn stop_gracefully(node: &Node, reason: &'static str, finish_timeout: Dura
             PENDING_WRITES_TIMEOUT.as_millis()
         );
     }
-    let job_queue = &node.desk;
-    if tokio::time::timeout(finish_timeout, job_queue.idle()).await.is_err() {
+    if tokio::time::timeout(finish_timeout, node.jobs.idle()).await.is_err() {
         log::warn!("node {node_id}: dropping unfinished jobs after {} s (jobs.finish_s)", finish_timeout.as_secs_f64());
     }
 }

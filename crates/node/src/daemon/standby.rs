@@ -17,9 +17,9 @@ use tokio::sync::Notify;
 use super::housekeeping::wait_until_data_is_gone;
 use super::own_address::AddressChooser;
 use super::shutdown::{ParentProcess, wait_for_exit_request};
-use crate::admin::NodeError;
 use crate::data_dir::DataDir;
 use crate::http::{self, HttpServerSettings, StandbyState};
+use crate::offline::NodeError;
 use crate::services::Node;
 
 /// The next state of the process after the node has stopped.

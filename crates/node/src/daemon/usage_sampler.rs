@@ -34,17 +34,17 @@ mod tests {
             |_| {},
             async |_, _, node| {
                 assert!(node.status().await.is_ok());
-                assert_eq!(node.desk.load_inputs().memory_mib, 0.0);
+                assert_eq!(node.jobs.load_inputs().memory_mib, 0.0);
 
-                let sampler = image_cloud_base::task::spawn(sample_usage(node.desk.clone()));
+                let sampler = image_cloud_base::task::spawn(sample_usage(node.jobs.clone()));
                 let mut polls = Ticker::new(Duration::from_millis(10));
                 let deadline = now() + Duration::from_mins(1);
-                while node.desk.load_inputs().cpu_cores == 0.0 {
+                while node.jobs.load_inputs().cpu_cores == 0.0 {
                     assert!(now() < deadline, "the formula received no CPU use");
                     polls.tick().await;
                 }
                 sampler.abort();
-                let inputs = node.desk.load_inputs();
+                let inputs = node.jobs.load_inputs();
                 assert!((2.0..2_000.0).contains(&inputs.memory_mib), "{inputs:?}");
             },
         );

@@ -1,7 +1,4 @@
 //! The composition root: builds, runs and stops the components of an active cluster member.
-//!
-//! Some fields of the components have older names: `desk` is the job queue, `links` the peer connections, `tools` the
-//! worker context, `place` the advertised addresses, and `Node::kept` the blobs (stored image files).
 
 use std::net::{IpAddr, TcpListener};
 use std::sync::Arc;
@@ -42,10 +39,10 @@ use super::{
 };
 use crate::actor::node_core::{NodeCore, NodeCoreEvent, NodeCoreSettings};
 use crate::actor::{NodeActor, NodeActorComponents};
-use crate::admin::NodeError;
 use crate::data_dir::DataDir;
 use crate::http::{self, HttpAccessPolicy, HttpListener};
 use crate::jobs::{JobQueue, WorkerContext, start_pool};
+use crate::offline::NodeError;
 use crate::raft::{RaftError, RaftNode};
 use crate::services::{
     BlobDiskGuard, BlobService, BlobStore, Bucket, ClusterKeyPaths, ClusterKeyStore, HELD_REQUEST_PERMITS,
@@ -235,8 +232,8 @@ pub(super) fn start_node(
     let ledger = LedgerService {
         raft: raft.as_ref().clone(),
         shared: shared.clone(),
-        rules: Arc::new(config.http.clone()),
-        kept: held_request_permits,
+        http_config: Arc::new(config.http.clone()),
+        held_request_permits,
         first_nodes: configured_nodes.iter().map(|node| node.id).collect(),
         lost_after: unreachable_timeout(&config.election),
     };
@@ -247,11 +244,11 @@ pub(super) fn start_node(
         membership: MembershipService {
             node: actor.clone(),
             ledger: ledger.clone(),
-            links: peers.clone(),
+            peers: peers.clone(),
             changing: Arc::default(),
         },
         actor,
-        desk: job_queue,
+        jobs: job_queue,
         shared,
         faults: faults.clone(),
         limits: RequestLimits {
@@ -260,12 +257,12 @@ pub(super) fn start_node(
             key_bytes: config.limits.key_bytes as usize,
             value_bytes: (config.limits.value_kib as usize) << 10,
         },
-        rights: RightsService { ledger: ledger.clone(), tools: worker_context, kept: blobs.clone() },
-        kept: blobs,
-        link_place: share_link_listener::base_url(config, address.port()),
+        rights: RightsService { ledger: ledger.clone(), worker_context, blobs: blobs.clone() },
+        blobs,
+        link_base_url: share_link_listener::base_url(config, address.port()),
         ledger,
         random: Mutex::new(SmallRng::seed_from_u64(service_seed)),
-        stand_by: Arc::new(Notify::new()),
+        standby_requested: Arc::new(Notify::new()),
     })
 }
 
@@ -283,9 +280,9 @@ fn start_actor(
     let settings = core_settings(&process.options, member, configured_nodes);
     let dependencies = NodeActorComponents {
         shared: shared.clone(),
-        tools: worker_context.clone(),
-        desk: job_queue.clone(),
-        links: peers.clone(),
+        worker_context: worker_context.clone(),
+        jobs: job_queue.clone(),
+        peers: peers.clone(),
         gate: gate.clone(),
         raft: raft.as_ref().clone(),
         workers: worker_count(config),
@@ -379,9 +376,9 @@ fn start_tasks(
     let config = &options.config;
     let raft = &network.raft;
     let local_member = directory.member();
-    let blobs_for_repair = node.kept.clone();
-    let blobs_for_key_sync = node.kept.clone();
-    let blobs_for_token_sync = node.kept.clone();
+    let blobs_for_repair = node.blobs.clone();
+    let blobs_for_key_sync = node.blobs.clone();
+    let blobs_for_token_sync = node.blobs.clone();
 
     let heartbeats = heartbeats::send_heartbeats(node.clone(), heartbeat_settings(config));
     let persist_version =
@@ -390,7 +387,7 @@ fn start_tasks(
     let tasks = [
         ("peer listener", peer_listener),
         ("heartbeat", heartbeats.boxed()),
-        ("usage sampler", sample_usage(node.desk.clone()).boxed()),
+        ("usage sampler", sample_usage(node.jobs.clone()).boxed()),
         ("status log", raft_status_log::log_status(local_member, raft.as_ref().clone()).boxed()),
         ("member event", member_events::report_presence(node.clone()).boxed()),
         ("cluster version", persist_version.boxed()),
@@ -457,7 +454,7 @@ async fn run_until_stopped(
         description = wait_for_exit_request(signals, parent.as_ref(), end_simulated_failure) => {
             StopReason::ProcessExit(description)
         }
-        () = node.stand_by.notified() => StopReason::ShutdownCommand,
+        () = node.standby_requested.notified() => StopReason::ShutdownCommand,
     };
 
     let description = match reason {
@@ -496,7 +493,7 @@ async fn wait_for_raft_fault(raft: &RaftNode) -> RaftError {
 /// Resolves when the local log or a peer reports that this incarnation was removed from the cluster.
 async fn wait_for_removal(node: &Node) {
     let local_member = node.shared.member;
-    let mut local_status = node.membership.links.membership_status();
+    let mut local_status = node.membership.peers.membership_status();
     let mut memberships = node.ledger.raft.memberships();
     let reported_by_peer = local_status.wait_for(|status| *status == OwnMembershipStatus::Removed);
     let applied_locally = memberships.wait_for(|membership| membership.removed.contains(&local_member));

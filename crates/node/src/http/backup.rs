@@ -113,8 +113,7 @@ pub struct BackupBlobQuery {
         content_type = "application/octet-stream"), BackupBlobErrors))]
 pub async fn blob(node: web::Data<Node>, query: web::Query<BackupBlobQuery>) -> Result<HttpResponse, ApiError> {
     let BackupBlobQuery { hash, bytes, from: offset } = query.into_inner();
-    let blob_service = &node.kept;
-    let download = blob_service.open_referenced(BlobRef { hash, bytes }, offset).await?;
+    let download = node.blobs.open_referenced(BlobRef { hash, bytes }, offset).await?;
     let mut response = blobs::download_response(download, node.into_inner())?;
     response.extensions_mut().insert(UnloggedAdminRequest);
     Ok(response)

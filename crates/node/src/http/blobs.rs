@@ -48,13 +48,12 @@ pub async fn put(node: web::Data<Node>, request: HttpRequest, body: web::Payload
         return Err(ApiError::new(ProblemCode::BadRequest, "the Content-Length header is required"));
     };
     let blob = BlobRef { hash, bytes };
-    let blob_service = &node.kept;
-    let quota_reservation = blob_service.reserve_upload(signer, blob).await?;
-    let (mut writer, _permit) = blob_service.start_upload(blob).await?;
+    let quota_reservation = node.blobs.reserve_upload(signer, blob).await?;
+    let (mut writer, _permit) = node.blobs.start_upload(blob).await?;
     // Count the received bytes, so that the client can query the progress of its upload.
     let counter = UploadCounter::new(&request);
     receive_body(&mut writer, counter.count(body)).await?;
-    blob_service.finish_upload(quota_reservation, writer).await?;
+    node.blobs.finish_upload(quota_reservation, writer).await?;
     Ok(HttpResponse::Ok().json(blob))
 }
 
@@ -108,8 +107,7 @@ pub async fn get(
     let signer = signature_auth::authenticate_without_body(&node, &request).await?;
     let BlobDownloadQuery { offer, offset } = query.into_inner();
     node.rights.check_offer_not_ended(signer.user, offer).await?;
-    let blob_service = &node.kept;
-    let download = blob_service.open_offer(signer.user, offer, offset).await?;
+    let download = node.blobs.open_offer(signer.user, offer, offset).await?;
     download_response(download, node.into_inner())
 }
 
@@ -144,8 +142,7 @@ pub(super) fn download_response(download: BlobDownload, node: Arc<Node>) -> Resu
     responses((status = 200, description = "The counts for this node", body = BlobStatus), CommonErrors))]
 pub async fn status(node: web::Data<Node>, request: HttpRequest) -> HttpResponse {
     let is_cached = request.query_string().split('&').any(|parameter| parameter == "cached=true");
-    let blob_service = &node.kept;
-    let status = if is_cached { blob_service.cached_status() } else { blob_service.status().await };
+    let status = if is_cached { node.blobs.cached_status() } else { node.blobs.status().await };
     HttpResponse::Ok().json(status)
 }
 
@@ -158,6 +155,5 @@ pub async fn status(node: web::Data<Node>, request: HttpRequest) -> HttpResponse
     responses((status = 200, description = "The affected offers and share links", body = LostShareList), SignedReadErrors))]
 pub async fn lost(node: web::Data<Node>, request: HttpRequest) -> Result<HttpResponse, ApiError> {
     let signer = signature_auth::authenticate_without_body(&node, &request).await?;
-    let blob_service = &node.kept;
-    Ok(HttpResponse::Ok().json(blob_service.lost_shares(signer.user).await?))
+    Ok(HttpResponse::Ok().json(node.blobs.lost_shares(signer.user).await?))
 }

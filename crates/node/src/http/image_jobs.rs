@@ -275,8 +275,7 @@ fn job_response(
     job_clients::add_node_report(&mut response, node, request);
 
     // The image counts against the job queue's memory limit until it has been sent.
-    let job_queue = &node.desk;
-    let memory_guard = job_queue.track_response(output.image.len() as u64);
+    let memory_guard = node.jobs.track_response(output.image.len() as u64);
     response.body(ChunkedBody::from_image(output.image, Box::new(memory_guard)))
 }
 

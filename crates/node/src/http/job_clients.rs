@@ -41,8 +41,7 @@ pub fn job_terms(request: &HttpRequest, signature: Option<&UnverifiedSignature>)
 pub fn add_node_report(response: &mut HttpResponseBuilder, node: &Node, request: &HttpRequest) {
     let Some(process) = id_from_header(request) else { return };
     let is_active = node.shared.view().state == NodeState::Active;
-    let job_queue = &node.desk;
-    let report = job_queue.report_to(process, is_active);
+    let report = node.jobs.report_to(process, is_active);
     if let Ok(json) = serde_json::to_string(&report) {
         response.insert_header((route::NODE_REPORT, json));
     }

@@ -104,7 +104,7 @@ fn member_addresses(node: &Node, access: &HttpAccessPolicy) -> Result<Vec<HostAn
     let mut addresses = lan_addresses::external_addresses(node, access);
     if addresses.is_empty() {
         // No member has a TLS address for other machines, so fall back to the TLS addresses on loopback.
-        addresses.extend(node.ledger.addresses().into_iter().filter(|address| node.ledger.rules.is_tls(address)));
+        addresses.extend(node.ledger.addresses().into_iter().filter(|address| node.ledger.http_config.is_tls(address)));
     }
     if addresses.is_empty() {
         let detail = "the nodes have no TLS address for other computers to join; hint: run `cloud-node create` in a \

@@ -41,7 +41,7 @@ pub async fn change(
     let response = if allows_image_loss(&request)? {
         node.membership.change(change.0, expected_commit).await?
     } else {
-        node.membership.change_unless_images_are_lost(&node.kept, change.0, expected_commit).await?
+        node.membership.change_unless_images_are_lost(&node.blobs, change.0, expected_commit).await?
     };
     Ok(HttpResponse::Ok().json(response))
 }

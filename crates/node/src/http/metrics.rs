@@ -39,8 +39,7 @@ fn encode_metrics(status: &NodeStatus, request_metrics: &RequestMetrics, node: &
     add_job_metrics(&registry, status, &counters)?;
     add_peer_metrics(&registry, status, &counters)?;
     add_resource_metrics(&registry, status)?;
-    let blob_service = &node.kept;
-    add_blob_metrics(&registry, blob_service.report(), blob_service.counters(), node.shared.link_views())?;
+    add_blob_metrics(&registry, node.blobs.report(), node.blobs.counters(), node.shared.link_views())?;
     let (sync_count, sync_time) = node.ledger.raft.sync_stats();
     add_log_sync_metrics(&registry, sync_count, sync_time)?;
     TextEncoder::new().encode_to_string(&registry.gather())

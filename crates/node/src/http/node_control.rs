@@ -128,8 +128,7 @@ pub async fn add_load(node: web::Data<Node>, command: SmallJsonBody<AddLoadReque
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
 
-    let job_queue = &node.desk;
-    job_queue.set_added_load(load, duration);
+    node.jobs.set_added_load(load, duration);
     let action = if is_clearing {
         "added load cleared".to_owned()
     } else {
@@ -147,7 +146,7 @@ pub async fn add_load(node: web::Data<Node>, command: SmallJsonBody<AddLoadReque
 #[utoipa::path(post, path = route::SHUTDOWN, operation_id = "node_shutdown", tag = "node", security(("admin_token" = [])),
     responses((status = 202, description = "Shutdown has started, or the node is already in standby", body = NodeControlResponse), CommonErrors))]
 pub async fn shutdown(node: web::Data<Node>) -> HttpResponse {
-    node.stand_by.notify_one();
+    node.standby_requested.notify_one();
     HttpResponse::Accepted().json(NodeControlResponse { node: node.shared.node(), stood_by: false })
 }
 

@@ -1,6 +1,6 @@
 //! Endpoints for managing share links. Recipients open links on a separate port (`share_page/`).
 //!
-//! A link's owner refers to it by its *number*. `node.link_place` holds the base URL under which links are opened.
+//! A link's owner refers to it by its *number*. `node.link_base_url` holds the base URL under which links are opened.
 
 use actix_web::{HttpRequest, HttpResponse, web};
 use image_cloud_protocol::id::RequestId;
@@ -29,7 +29,7 @@ pub async fn list(node: web::Data<Node>, request: HttpRequest) -> Result<HttpRes
     let signer = signature_auth::authenticate_without_body(&node, &request).await?;
     let links = node.rights.links(signer).await?;
     let image_list_hashes = node.rights.link_lists(signer.user);
-    let base_url = node.link_place.address.clone();
+    let base_url = node.link_base_url.address.clone();
     json(&ShareLinkListResponse { address: base_url, links, lists: image_list_hashes, is_editable: true }, &request)
 }
 
@@ -50,7 +50,7 @@ pub async fn make(
         signature_auth::parse_signed_command::<CreateShareLinkRequest>(&node, &request, &body).await?;
     let committed = node.rights.create_link(signer, link_request).await?;
     let link_number = committed.number.unwrap_or_default();
-    json(&node.link_place.to_create_response(link_number), &request)
+    json(&node.link_base_url.to_create_response(link_number), &request)
 }
 
 /// Create or edit a share link
@@ -69,7 +69,7 @@ pub async fn put(
     let fence = Fence::of(&request)?;
     let committed = node.rights.put_link(signer, link_request, fence.seen).await?;
     let link_number = committed.number.unwrap_or_default();
-    json(&node.link_place.to_create_response(link_number), &request)
+    json(&node.link_base_url.to_create_response(link_number), &request)
 }
 
 #[derive(Deserialize, IntoParams)]

@@ -47,7 +47,7 @@ pub async fn identity(
     access: web::Data<HttpAccessPolicy>,
     request: HttpRequest,
 ) -> Result<HttpResponse, ApiError> {
-    let urls = node.ledger.addresses().into_iter().map(|address| node.ledger.rules.url(&address));
+    let urls = node.ledger.addresses().into_iter().map(|address| node.ledger.http_config.url(&address));
     let node_urls = urls.map(|url| lan_addresses::url_for_client(&request, url)).collect();
     Ok(HttpResponse::Ok().json(node.rights.identity(requires_invitation(&access), node_urls)?))
 }

@@ -106,25 +106,26 @@ impl ImageWorker {
 
     fn process(&self, task: &ImageTask, file: &[u8], pool: &mut BufferPool) -> Result<Vec<u8>, ProblemDetails> {
         panic_if_requested("decoder");
-        let worker_context = &self.worker_context;
         let image_error = |error: ImageError| error.problem();
         match task {
             ImageTask::Label { label, form } => {
-                image_cloud_image::label(file, label, &worker_context.limits, *form, pool).map_err(image_error)
+                image_cloud_image::label(file, label, &self.worker_context.limits, *form, pool).map_err(image_error)
             }
             ImageTask::Seal { form, name, terms } => {
-                let Some(cluster_id) = worker_context.cluster_id.get() else {
+                let Some(cluster_id) = self.worker_context.cluster_id.get() else {
                     let detail = "this node has no cluster ID yet; it can encrypt images only after the first election";
                     return Err(ProblemDetails::new(ProblemCode::NoClusterId, detail));
                 };
                 let keys = SealKeys {
-                    cluster_key: worker_context.keys.current(),
+                    cluster_key: self.worker_context.keys.current(),
                     cluster_id: *cluster_id,
                     image_nonce: ImageNonce(random_bytes()?),
                     data_key: DataKey(random_bytes()?),
                 };
-                let options = SealOptions { cover: worker_context.cover.clone(), form: *form, terms: terms.clone() };
-                image_cloud_image::seal(file, name, &keys, &options, &worker_context.limits, pool).map_err(image_error)
+                let options =
+                    SealOptions { cover: self.worker_context.cover.clone(), form: *form, terms: terms.clone() };
+                image_cloud_image::seal(file, name, &keys, &options, &self.worker_context.limits, pool)
+                    .map_err(image_error)
             }
         }
     }

@@ -14,7 +14,7 @@
 //! ```
 //!
 //! 1. Any node accepts the request. The client chooses the request ID, so it can safely retry if it gets no response.
-//! 2. A follower forwards the write to the leader (`raft/forward_to_leader.rs`, `services/ledger.rs`) and includes a leader hint
+//! 2. A follower forwards the write to the leader (`raft/forward_to_leader.rs`, `services/ledger/mod.rs`) and includes a leader hint
 //!    in its response. If there is no confirmed leader, it waits up to 200 ms and then returns a retryable "no leader"
 //!    error. After one second without a leader or a quorum, it returns "no quorum" immediately.
 //! 3. The client sends later requests to the leader first (`api/leader.rs`).

@@ -63,7 +63,7 @@ impl RightsService {
                     Some(blob) => {
                         check_sealed_key(&blob)?;
                         self.blobs().check_exists(blob.file).await?;
-                        let quota_bytes = self.blobs().most_user_bytes;
+                        let quota_bytes = self.blobs().max_user_bytes;
                         InboxAction::OfferKept { letter: item, kept: blob, most_bytes: quota_bytes }
                     }
                 }

@@ -241,7 +241,7 @@ impl Node {
             )));
         };
         let is_running =
-            member == self.shared.member || self.membership.links.responds_at(member, &addresses.peer).await;
+            member == self.shared.member || self.membership.peers.responds_at(member, &addresses.peer).await;
         if is_running {
             return Err(conflict(format!(
                 "node {node} is still running at {}; hint: stop it first, or omit --replace to add a node",

@@ -53,7 +53,7 @@ const HASH_RETRY_AFTER_MS: u64 = 200;
 pub(crate) struct Node {
     pub actor: Addr<NodeActor>,
     /// The queue of image jobs.
-    pub desk: JobQueue,
+    pub jobs: JobQueue,
     pub shared: Arc<SharedNodeState>,
     /// Injected faults on the node's network links.
     pub faults: NetworkFaults,
@@ -62,13 +62,13 @@ pub(crate) struct Node {
     pub membership: MembershipService,
     pub rights: RightsService,
     /// The storage for shared images.
-    pub kept: Arc<BlobService>,
+    pub blobs: Arc<BlobService>,
     /// The base URL of the share links that this node creates.
-    pub link_place: ShareLinkBaseUrl,
+    pub link_base_url: ShareLinkBaseUrl,
     /// Fallback generator for request IDs if the system RNG fails.
     pub random: Mutex<SmallRng>,
     /// Notified when an operator requests a shutdown to standby.
-    pub stand_by: Arc<Notify>,
+    pub standby_requested: Arc<Notify>,
 }
 
 /// The base URL of share links.
@@ -126,8 +126,7 @@ impl RequestLimits {
 impl Node {
     pub(crate) fn counters(&self) -> NodeCounters {
         let election_messages = self.ledger.raft.group().votes().sent_messages();
-        let job_queue = &self.desk;
-        NodeCounters { worker_busy_ms: job_queue.busy_time().as_millis() as u64, election_messages }
+        NodeCounters { worker_busy_ms: self.jobs.busy_time().as_millis() as u64, election_messages }
     }
 
     /// Whether `host` is this node's host name in its configuration or the membership, and thus a valid `Host` header.
@@ -202,8 +201,7 @@ impl Node {
         if needs_cluster_id && !self.knows_cluster_id() {
             return Err(self.ledger.no_cluster_id());
         }
-        let job_queue = &self.desk;
-        job_queue.admit(job, terms).await
+        self.jobs.admit(job, terms).await
     }
 
     /// Returns the node's status.
@@ -213,9 +211,8 @@ impl Node {
     pub async fn status(&self) -> Result<NodeStatus, ProblemDetails> {
         process_stats::refresh().await;
         let mut status = *self.actor.send(GetStatus).await.map_err(stopping_error)?;
-        let blobs = &self.kept;
-        status.warnings.extend(blobs.report().warnings);
-        status.warnings.extend(blobs.missing_key_warnings());
+        status.warnings.extend(self.blobs.report().warnings);
+        status.warnings.extend(self.blobs.missing_key_warnings());
         Ok(status)
     }
 
@@ -263,9 +260,8 @@ impl Node {
     }
 
     fn check_store_ready(&self) -> Result<(), ProblemDetails> {
-        let blobs = &self.kept;
         // While this node and a peer have different cluster keys, one of them cannot open some images.
-        if let Some(warning) = blobs.missing_key_warnings().pop() {
+        if let Some(warning) = self.blobs.missing_key_warnings().pop() {
             return Err(ProblemDetails::new(ProblemCode::NotActive, warning.text).retry_after(RETRY_AFTER_MS));
         }
         if let Some(leaderless) = time_without_quorum(&self.shared) {

@@ -74,7 +74,7 @@ impl RightsService {
         for blob in parts.iter().filter_map(RecordPart::blob) {
             self.blobs().check_exists(blob).await?;
         }
-        let write = RecordWrite { last, keep, parts, max_bytes: self.blobs().most_user_bytes };
+        let write = RecordWrite { last, keep, parts, max_bytes: self.blobs().max_user_bytes };
         self.submit_owner_action(signer, OwnerAction::WriteRecord(write)).await
     }
 

@@ -69,9 +69,9 @@ const MAX_LEASE_TTL: Duration = Duration::from_secs(365 * 24 * 3600);
 pub(crate) struct RightsService {
     pub ledger: LedgerService,
     /// Provides the cluster keys and cluster ID.
-    pub tools: Arc<WorkerContext>,
+    pub worker_context: Arc<WorkerContext>,
     /// The blob service, which stores images for their recipients, and fetches missing cluster keys from peers.
-    pub kept: Arc<BlobService>,
+    pub blobs: Arc<BlobService>,
 }
 
 /// The decrypted contents of a header from this cluster.
@@ -105,11 +105,11 @@ enum RevocationCheck {
 
 impl RightsService {
     pub(super) fn worker_context(&self) -> &WorkerContext {
-        &self.tools
+        &self.worker_context
     }
 
     pub(super) fn blobs(&self) -> &Arc<BlobService> {
-        &self.kept
+        &self.blobs
     }
 
     pub(super) fn cluster_id(&self) -> Result<ClusterId, ProblemDetails> {

@@ -75,7 +75,7 @@ impl RightsService {
 
     /// Returns the storage quota per user. It is a setting of this node, so each command passes it to the ledger.
     fn user_quota_bytes(&self) -> u64 {
-        self.blobs().most_user_bytes
+        self.blobs().max_user_bytes
     }
 
     /// Checks what the ledger cannot: that the images belong to `owner`, and that their blobs exist.

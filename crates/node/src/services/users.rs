@@ -59,17 +59,15 @@ impl RightsService {
         needs_invitation: bool,
         nodes: Vec<String>,
     ) -> Result<ClusterIdentityResponse, ProblemDetails> {
-        let worker_context = &self.tools;
-        let cluster_key = worker_context.keys.current();
+        let cluster_key = self.worker_context.keys.current();
         let key_pair = ClusterKeyPair::new(cluster_key.secret_bytes());
-        let blob_service = &self.kept;
         Ok(ClusterIdentityResponse {
             cluster_id: self.cluster_id()?,
             key_id: cluster_key.id().to_string(),
             public_key: key_pair.public(),
             now: self.date(),
             needs_invitation,
-            keeps_pictures: blob_service.is_enabled(),
+            keeps_pictures: self.blobs.is_enabled(),
             nodes,
             version: self.ledger.raft.cluster_version(),
         })

@@ -92,7 +92,7 @@ pub trait PeerMessageHandler: Send + Sync + 'static {
     fn raft(&self, from: MemberId, request: Vec<u8>) -> impl Future<Output = Vec<u8>> + Send;
 
     /// Handles a blob request.
-    fn kept(&self, from: MemberId, request: BlobRequest) -> impl Future<Output = BlobResponse> + Send;
+    fn blob_request(&self, from: MemberId, request: BlobRequest) -> impl Future<Output = BlobResponse> + Send;
 }
 
 #[derive(Clone, Debug)]
@@ -573,7 +573,7 @@ impl<I: PeerMessageHandler> PeerListener<I> {
                 PeerWireFrame::RaftResponse { id, response: OpaqueBytes(self.handler.raft(from, request).await) }
             }
             InboundPeerRequest::Blob { id, request } => {
-                PeerWireFrame::KeptResponse { id, response: self.handler.kept(from, request).await }
+                PeerWireFrame::KeptResponse { id, response: self.handler.blob_request(from, request).await }
             }
         }
     }

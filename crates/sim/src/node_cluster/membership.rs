@@ -9,7 +9,8 @@ use crate::runtime::SimRuntime;
 use image_cloud_core::election::ElectionInput;
 use image_cloud_core::membership::ValidatedMembershipChange;
 use image_cloud_node::raft::proposals::ProposalClocks;
-use image_cloud_node::services::member_changes::{self, ABSTAIN_WINDOW, ChangeError};
+use image_cloud_node::services::members::changes;
+use image_cloud_node::services::members::changes::{ABSTAIN_WINDOW, ChangeError};
 use image_cloud_protocol::membership::{HandshakeNodeStatus, MembershipChangeKind};
 use openraft::AsyncRuntime;
 
@@ -112,7 +113,7 @@ impl SimCluster {
             // A real leader connects to the new node's addresses (its `place`) to ask for its identity and log.
             let identify =
                 |_, place| async move { Ok(HandshakeNodeStatus { member, place, last_log: world.last_log(index) }) };
-            match member_changes::execute(&group, &membership, request, identify, || world.wall_time()).await {
+            match changes::execute(&group, &membership, request, identify, || world.wall_time()).await {
                 Err(ChangeError::LeaderIsLeaving) => {
                     self.step(leader, ElectionInput::GiveUpLead { until: now() + ABSTAIN_WINDOW });
                     SimRuntime::sleep(STEP_DOWN_DELAY).await;

@@ -181,7 +181,7 @@ impl BlobService {
         } else {
             BlobRequest::Keys { current }
         };
-        match self.links.blob_request(member, request, KEY_REQUEST_TIMEOUT).await.ok()? {
+        match self.peers.blob_request(member, request, KEY_REQUEST_TIMEOUT).await.ok()? {
             BlobResponse::Keys { current, old } => {
                 Some(SharedKeys { current, old, retirements: RetirementCounts::new() })
             }

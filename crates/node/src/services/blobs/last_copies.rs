@@ -74,7 +74,7 @@ impl BlobService {
         if !blobs.is_empty() && !unreachable.contains(&member) {
             // The empty chunk at the end of a blob shows that the member has the blob, without transferring data.
             let request = BlobRequest::Pieces(blobs.iter().map(|blob| (*blob, blob.bytes)).collect());
-            match self.links.blob_request(member, request, LOOKUP_TIMEOUT).await {
+            match self.peers.blob_request(member, request, LOOKUP_TIMEOUT).await {
                 Ok(BlobResponse::Pieces(chunks)) if chunks.len() == blobs.len() => results = chunks,
                 _ => {
                     unreachable.insert(member);

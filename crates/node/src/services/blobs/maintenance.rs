@@ -207,7 +207,7 @@ impl BlobService {
             free_bytes: if self.is_enabled() { free_bytes } else { None },
             store: &self.store,
             profile: &profile,
-            max_blob_bytes: self.most_bytes,
+            max_blob_bytes: self.max_blob_bytes,
         };
         for text in warnings.update(now(), unix_millis(), &health) {
             self.ledger.shared.record(log::Level::Warn, NodeEventKind::Alarm { text });

@@ -98,14 +98,14 @@ const OVERLOAD_RETRY_AFTER_MS: u64 = 1000;
 pub(crate) struct BlobService {
     pub store: BlobStore,
     /// The connections to the other nodes.
-    pub links: PeerPool,
+    pub peers: PeerPool,
     pub ledger: LedgerService,
     /// The cluster keys and the admin token, which are also synchronized between nodes.
     secrets: SecretStores,
     /// Maximum size of one blob.
-    pub most_bytes: u64,
+    pub max_blob_bytes: u64,
     /// Storage quota per user.
-    pub most_user_bytes: u64,
+    pub max_user_bytes: u64,
     transfer_permits: Arc<Semaphore>,
     /// A separate pool for downloads through share links, so that they cannot starve registered users.
     link_download_permits: Arc<Semaphore>,
@@ -142,11 +142,11 @@ impl BlobService {
         BlobService {
             backend: Box::new(DirectoryBackend::new(store.clone(), disk_guard, ledger.clone(), monitor.clone())),
             store,
-            links: peers,
+            peers,
             ledger,
             secrets,
-            most_bytes: max_blob_bytes,
-            most_user_bytes: max_user_bytes,
+            max_blob_bytes,
+            max_user_bytes,
             transfer_permits: Arc::new(Semaphore::new(MAX_TRANSFERS)),
             link_download_permits: Arc::new(Semaphore::new(MAX_TRANSFERS)),
             per_link_permits: Mutex::default(),
@@ -173,7 +173,7 @@ impl BlobService {
 
     /// Whether blob storage is enabled. A storage quota of zero disables it.
     pub fn is_enabled(&self) -> bool {
-        self.most_user_bytes > 0
+        self.max_user_bytes > 0
     }
 
     /// Fails if blob storage is disabled.
@@ -205,7 +205,7 @@ impl BlobService {
         let rpc_timeout = REPLICATION_TIMEOUT + max_transfer_time(blob.bytes as usize);
         // `Take` asks a peer to fetch the blob from this node. It responds with `Taken` once the blob is stored.
         let replicate_to = async |member| {
-            let response = self.links.blob_request(member, BlobRequest::Take(blob), rpc_timeout).await;
+            let response = self.peers.blob_request(member, BlobRequest::Take(blob), rpc_timeout).await;
             (member, response)
         };
         let mut pending: FuturesUnordered<_> = other_voters.into_iter().map(replicate_to).collect();
@@ -240,7 +240,7 @@ impl BlobService {
         // Requesting the empty chunk (`Piece`) at the blob's end tests whether a peer has the blob, without
         // transferring data.
         let probe = BlobRequest::Piece { file: blob, from: blob.bytes };
-        let send_probe = async |member| self.links.blob_request(member, probe.clone(), CHUNK_TIMEOUT).await;
+        let send_probe = async |member| self.peers.blob_request(member, probe.clone(), CHUNK_TIMEOUT).await;
         let mut pending: FuturesUnordered<_> = self.other_voters().into_iter().map(send_probe).collect();
         while let Some(response) = pending.next().await {
             if matches!(response, Ok(BlobResponse::Piece(_))) {

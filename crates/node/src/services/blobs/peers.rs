@@ -121,7 +121,7 @@ impl From<BlobStoreError> for FetchError {
 
 impl BlobService {
     pub(super) fn source(&self, member: MemberId) -> BlobSource {
-        BlobSource { member, peers: self.links.clone(), timeout: CHUNK_TIMEOUT, request_permits: None }
+        BlobSource { member, peers: self.peers.clone(), timeout: CHUNK_TIMEOUT, request_permits: None }
     }
 
     /// Returns all other members, including learners, in the order in which to ask them for `blob`. The order depends
@@ -177,8 +177,7 @@ impl BlobService {
 
     /// Fetches a new upload from the node that received it.
     async fn fetch_upload(&self, caller: MemberId, blob: BlobRef) -> BlobResponse {
-        let max_blob_bytes = self.most_bytes;
-        if blob.bytes > max_blob_bytes {
+        if blob.bytes > self.max_blob_bytes {
             return BlobResponse::Full;
         }
         let is_stored = self.backend.touch(blob).await.unwrap_or(false);

@@ -52,7 +52,7 @@ impl BlobService {
     }
 
     async fn merge_token_of(&self, peer: MemberId) -> Option<TokenHistory> {
-        let response = self.links.blob_request(peer, BlobRequest::AdminToken, KEY_REQUEST_TIMEOUT).await.ok()?;
+        let response = self.peers.blob_request(peer, BlobRequest::AdminToken, KEY_REQUEST_TIMEOUT).await.ok()?;
         let BlobResponse::AdminToken(peer_history) = response else { return None };
         let store = self.secrets.admin_token.clone();
         let history = peer_history.clone();

@@ -39,7 +39,7 @@ impl BlobService {
         self.check_uploadable(blob)?;
 
         let AuthenticatedUser { user: owner, signed, id } = signer;
-        let quota_bytes = self.most_user_bytes;
+        let quota_bytes = self.max_user_bytes;
         let request = LedgerRequest::ReserveUpload { signed, blob, quota_bytes };
         let write = LedgerWriteCommand { caller: CommandCaller::User(owner), id, request };
         // A write that may have waited while this process was suspended is normally rejected, so that it cannot be
@@ -92,12 +92,11 @@ impl BlobService {
 
     fn check_uploadable(&self, blob: BlobRef) -> Result<(), ProblemDetails> {
         self.check_enabled()?;
-        let max_blob_bytes = self.most_bytes;
-        if blob.bytes <= max_blob_bytes {
+        if blob.bytes <= self.max_blob_bytes {
             return Ok(());
         }
         let size = format_size(blob.bytes);
-        let limit = format_size(max_blob_bytes);
+        let limit = format_size(self.max_blob_bytes);
         Err(ProblemDetails::new(ProblemCode::TooLarge, format!("the file size of {size} exceeds the limit of {limit}")))
     }
 

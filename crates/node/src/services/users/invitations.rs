@@ -36,8 +36,7 @@ impl RightsService {
 
         // The ledger stores a receipt like an invitation, so both have the same ID type and the same lookup.
         let receipt = InvitationId(blake3::derive_key("image-cloud 2026 invitation receipt v1", &id.0));
-        let worker_context = &self.tools;
-        let cluster_key = worker_context.keys.current();
+        let cluster_key = self.worker_context.keys.current();
         self.read_barrier().await?;
         let requested_expiry = UnixMillis(self.date().0.saturating_add(lifetime_ms));
         let secret_expiring_at = |until| invitation_secret(cluster_key.secret_bytes(), id, until, lifetime_ms, name);

@@ -68,7 +68,7 @@ impl PeerMessageHandler for PeerEventRecorder {
         request
     }
 
-    async fn kept(&self, _: MemberId, _: BlobRequest) -> BlobResponse {
+    async fn blob_request(&self, _: MemberId, _: BlobRequest) -> BlobResponse {
         BlobResponse::Missing
     }
 }

@@ -76,9 +76,9 @@ pub(crate) struct LedgerService {
     /// State published by the node actor.
     pub shared: Arc<SharedNodeState>,
     /// HTTP configuration, which determines the addresses that use TLS.
-    pub rules: Arc<HttpConfig>,
+    pub http_config: Arc<HttpConfig>,
     /// The permits for held requests (see [`HELD_REQUEST_PERMITS`]).
-    pub kept: Arc<Semaphore>,
+    pub held_request_permits: Arc<Semaphore>,
     /// The nodes that bootstrap the cluster.
     pub first_nodes: Arc<[NodeId]>,
     /// A member is considered unreachable after this long without a heartbeat.
@@ -297,8 +297,7 @@ impl LedgerService {
         }
 
         let permit_count = 1 + bytes / BYTES_PER_PERMIT;
-        let held_request_permits = &self.kept;
-        let Ok(_permits) = held_request_permits.try_acquire_many(permit_count as u32) else { return Err(problem) };
+        let Ok(_permits) = self.held_request_permits.try_acquire_many(permit_count as u32) else { return Err(problem) };
         let mut backoff = HoldBackoff::new(time::now());
         let mut views = self.shared.views();
         // All held requests reach the new leader together and can briefly overload it, so retry on overload too.
@@ -410,8 +409,7 @@ impl LedgerService {
     /// Returns a member's base URL: `http://host:port` or `https://host:port`.
     fn member_url(&self, member: MemberId) -> Option<String> {
         let address = self.raft.memberships().borrow().places.get(&member)?.http.clone();
-        let http_config = &self.rules;
-        Some(http_config.url(&address))
+        Some(self.http_config.url(&address))
     }
 
     /// Returns the error that redirects the client to `leader`.

@@ -5,7 +5,7 @@ use image_cloud_protocol::id::MemberId;
 use image_cloud_protocol::membership::MemberAddresses;
 use serde::{Deserialize, Serialize};
 
-use super::members::{FORWARD_TIMEOUT, MembershipService};
+use super::{FORWARD_TIMEOUT, MembershipService};
 
 /// A member's claim to a new address. Forwarded to the leader as JSON, like a membership change.
 #[derive(Serialize, Deserialize)]
@@ -49,8 +49,8 @@ impl MembershipService {
         // A member that responds at both addresses has not moved: it either has two addresses, or a second process is
         // running on a copy of its data directory.
         let (is_at_old_address, is_at_new_address) = tokio::join!(
-            self.links.eventually_responds_at(member, &old_addresses.peer),
-            self.links.eventually_responds_at(member, &new_addresses.peer)
+            self.peers.eventually_responds_at(member, &old_addresses.peer),
+            self.peers.eventually_responds_at(member, &new_addresses.peer)
         );
         let has_moved = is_at_new_address && !is_at_old_address;
         if !has_moved {

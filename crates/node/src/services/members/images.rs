@@ -12,8 +12,8 @@ use image_cloud_protocol::membership::{
 };
 use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 
-use super::BlobService;
-use super::members::{MembershipService, check_precondition, unless_stale};
+use super::{MembershipService, check_precondition, unless_stale};
+use crate::services::BlobService;
 
 impl MembershipService {
     /// Like [`change`](Self::change), but fails if a member that leaves may hold the only copy of an image.

@@ -192,7 +192,7 @@ mod tests {
     use image_cloud_protocol::id::NodeId;
 
     use super::*;
-    use crate::admin::reset::{reset, reset_all};
+    use crate::offline::reset::{reset, reset_all};
 
     fn create_cluster(data: &Path) -> ClusterConfig {
         let config = ClusterConfig { data: data.to_owned(), ..ClusterConfig::default() };

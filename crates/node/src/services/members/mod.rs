@@ -1,5 +1,5 @@
 //! Lists the members, and forwards membership changes to the leader. `core::membership` decides which changes are
-//! allowed, and `member_changes.rs` executes them. `member_images.rs` first checks that no image is lost.
+//! allowed, and `changes.rs` executes them. `images.rs` first checks that no image is lost.
 //!
 //! # Replacing a node
 //!
@@ -61,6 +61,10 @@
 //! also applies to a node that never joined, and to a removed node on members that have not applied the removal. Delete
 //! the secrets of removed nodes, and do not issue certificates before they are needed.
 
+pub mod changes;
+mod images;
+mod moves;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -82,8 +86,8 @@ use image_cloud_protocol::status::ClusterUpgradeResponse;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
+use self::changes::{ABSTAIN_WINDOW, ChangeError};
 use super::ledger::LedgerService;
-use super::member_changes::{self, ABSTAIN_WINDOW, ChangeError};
 use crate::actor::node_core::NodeCoreEvent;
 use crate::actor::{GetLastContact, NodeActor};
 use crate::cluster_upgrade::{UpgradeError, handshake_timeout, raise_cluster_version};
@@ -114,7 +118,7 @@ pub(crate) struct MembershipService {
     /// Access to Raft and the current leader.
     pub ledger: LedgerService,
     /// Connections to the leader and to joining nodes.
-    pub links: PeerPool,
+    pub peers: PeerPool,
     /// Serializes membership changes.
     pub changing: Arc<Mutex<()>>,
 }
@@ -225,12 +229,12 @@ impl MembershipService {
         request: Vec<u8>,
         timeout: Duration,
     ) -> Result<Vec<u8>, RpcError> {
-        let probe = self.links.forward_membership_change(leader, Vec::new(), MIN_PAUSE).await;
+        let probe = self.peers.forward_membership_change(leader, Vec::new(), MIN_PAUSE).await;
         if let Err(error @ RpcError::Timeout(_)) = probe {
             // The leader may be paused, and could not tell that the request has waited here.
             return Err(error);
         }
-        self.links.forward_membership_change(leader, request, timeout).await
+        self.peers.forward_membership_change(leader, request, timeout).await
     }
 
     /// Handles a change forwarded by a peer. The request and response are JSON. The request has no type tag, so each
@@ -280,8 +284,7 @@ impl MembershipService {
         check_precondition(if_membership, &membership)?;
         let raft = &self.ledger.raft;
         let identify = |node, addresses| async move { self.identify_peer(node, &addresses).await };
-        let result =
-            member_changes::execute(raft.group(), &membership, request, identify, || raft.cluster_time()).await;
+        let result = changes::execute(raft.group(), &membership, request, identify, || raft.cluster_time()).await;
         let summary = match result {
             Ok(summary) => summary,
             Err(ChangeError::LeaderIsLeaving) => {
@@ -313,7 +316,7 @@ impl MembershipService {
         self.ledger.leader_read_barrier().await?;
         // Block membership changes, because a joining node might run an older binary.
         let _guard = self.try_lock()?;
-        match raise_cluster_version(&self.ledger.raft, &self.links).await {
+        match raise_cluster_version(&self.ledger.raft, &self.peers).await {
             Ok(version) => Ok(ClusterUpgradeResponse { level: version }),
             Err(UpgradeError::NotCommitted(error)) => Err(self.ledger.problem(error)),
             Err(error) => Err(ProblemDetails::new(ProblemCode::Conflict, error.to_string())),
@@ -322,7 +325,7 @@ impl MembershipService {
 
     /// Returns an error if too many members have lost their data to form a quorum, so that no change can ever commit.
     pub(super) fn quorum_loss_error(&self) -> Option<ProblemDetails> {
-        let lost = lost_majority(&self.links, &self.ledger.raft, &self.ledger.shared);
+        let lost = lost_majority(&self.peers, &self.ledger.raft, &self.ledger.shared);
         if lost.is_empty() {
             return None;
         }
@@ -349,7 +352,7 @@ impl MembershipService {
         }
         let timeout = handshake_timeout(&self.ledger.raft);
         let version = self.ledger.raft.cluster_version().max(ClusterVersion::OLDEST);
-        let handshake = self.links.identify(node, addresses.peer.clone(), version, timeout).await;
+        let handshake = self.peers.identify(node, addresses.peer.clone(), version, timeout).await;
         handshake.map_err(|error| {
             let detail = describe_failed_handshake(error, local_member, node, addresses);
             ProblemDetails::new(ProblemCode::Conflict, detail)
