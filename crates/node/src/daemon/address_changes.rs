@@ -4,52 +4,105 @@
 //! now (`shared.place` for this node). The member has *moved* if the two differ.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use image_cloud_base::config::ConfigError;
 use image_cloud_base::platform::net;
 use image_cloud_base::timer::Ticker;
+use image_cloud_core::membership::Membership;
 use image_cloud_protocol::address::HostAndPort;
 use image_cloud_protocol::id::{MemberId, NodeId};
 use image_cloud_protocol::membership::MemberAddresses;
+use tokio::sync::watch;
 
 use super::discovery::CONTACT_WINDOW;
 use super::own_address::network_host;
 use crate::offline::NodeError;
 use crate::services::MembershipService;
 use crate::state::SharedNodeState;
+use crate::transport::PeerPool;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Backoff after the leader has declined every move, e.g. because a member has two host names.
 const DECLINED_DELAY: Duration = Duration::from_secs(5);
 
-/// Periodically reports moved members, and tells the peer pool at which hosts to search for unreachable ones.
-///
-/// `hinted_hosts` come from `--via`. They are searched only until this node is back in the cluster.
-pub async fn track_address_changes(service: MembershipService, mut hinted_hosts: Vec<IpAddr>) {
-    let shared = &service.ledger.shared;
-    let memberships = service.ledger.raft.memberships();
-    let mut ticker = Ticker::new(CHECK_INTERVAL);
-    loop {
-        let advertised_address = &shared.place.peer;
-        let recorded_address = memberships.borrow().places.get(&shared.member).map(|addresses| addresses.peer.clone());
-        let moved_from = recorded_address.filter(|address| address != advertised_address);
-        let is_back_in_cluster = moved_from.is_none() && is_coordinator_reachable(shared);
-        if is_back_in_cluster {
-            hinted_hosts.clear();
-        }
-        service.peers.set_search_hosts(search_hosts(&hinted_hosts, moved_from.as_ref(), advertised_address));
-        ticker.tick().await;
+/// Compares the addresses that the members advertise with those in the membership.
+pub struct AddressTracker {
+    pub shared: Arc<SharedNodeState>,
+    pub memberships: watch::Receiver<Membership>,
+    pub peers: PeerPool,
+}
 
-        let moved = find_moved_members(&service);
-        let reports = moved.into_iter().map(|(member, advertised)| report_move(&service, member, advertised));
-        let outcomes = join_all(reports).await;
-        let were_all_declined =
-            !outcomes.is_empty() && outcomes.iter().all(|outcome| *outcome == MoveOutcome::Declined);
-        if were_all_declined {
-            tokio::time::sleep(DECLINED_DELAY).await;
+impl AddressTracker {
+    /// Periodically reports moved members, and tells the peer pool at which hosts to search for unreachable ones.
+    ///
+    /// `hinted_hosts` come from `--via`. They are searched only until this node is back in the cluster.
+    pub async fn report_moves(self, service: MembershipService, mut hinted_hosts: Vec<IpAddr>) {
+        let AddressTracker { shared, memberships, peers } = &self;
+        let mut ticker = Ticker::new(CHECK_INTERVAL);
+        loop {
+            let advertised_address = &shared.place.peer;
+            let recorded_address =
+                memberships.borrow().places.get(&shared.member).map(|addresses| addresses.peer.clone());
+            let moved_from = recorded_address.filter(|address| address != advertised_address);
+            let is_back_in_cluster = moved_from.is_none() && is_coordinator_reachable(shared);
+            if is_back_in_cluster {
+                hinted_hosts.clear();
+            }
+            peers.set_search_hosts(search_hosts(&hinted_hosts, moved_from.as_ref(), advertised_address));
+            ticker.tick().await;
+
+            let moved = self.find_moved_members();
+            let reports =
+                moved.into_iter().map(|(member, advertised)| report_move(&service, shared.node(), member, advertised));
+            let outcomes = join_all(reports).await;
+            let were_all_declined =
+                !outcomes.is_empty() && outcomes.iter().all(|outcome| *outcome == MoveOutcome::Declined);
+            if were_all_declined {
+                tokio::time::sleep(DECLINED_DELAY).await;
+            }
         }
+    }
+
+    /// Resolves with an error if this node turns out to run on a copy of another node's data directory.
+    ///
+    /// While the original node is unreachable, a copy looks like a node that has moved. The copy is detected once the
+    /// original responds at the recorded address.
+    pub async fn wait_for_original(self) -> NodeError {
+        let AddressTracker { shared, memberships, peers } = &self;
+        let mut ticker = Ticker::new(CHECK_INTERVAL);
+        loop {
+            ticker.tick().await;
+            let recorded = memberships.borrow().places.get(&shared.member).cloned();
+            if let Some(recorded) = recorded
+                && is_on_other_computer(&recorded, &shared.place)
+                && peers.responds_at(shared.member, &recorded.peer).await
+            {
+                return copy_error(shared.node(), &recorded);
+            }
+        }
+    }
+
+    /// Returns each member whose advertised addresses differ from the membership, with those addresses.
+    fn find_moved_members(&self) -> Vec<(MemberId, MemberAddresses)> {
+        let AddressTracker { shared, memberships, peers } = self;
+        let recorded_addresses = memberships.borrow().places.clone();
+        let mut moved = Vec::new();
+        for (member, recorded) in recorded_addresses {
+            let advertised =
+                if member == shared.member { Some(shared.place.clone()) } else { peers.verified_addresses(member) };
+            let Some(advertised) = advertised else { continue };
+            // Ignore wildcard addresses and changes between loopback and non-loopback: other members may be unable to reach
+            // the new address.
+            let has_same_scope = advertised.http.is_loopback() == recorded.http.is_loopback();
+            let is_routable = !advertised.http.is_unspecified() && has_same_scope;
+            if is_routable && !recorded.has_same_addresses(&advertised) {
+                moved.push((member, advertised));
+            }
+        }
+        moved
     }
 }
 
@@ -81,33 +134,18 @@ enum MoveOutcome {
     Failed,
 }
 
-async fn report_move(service: &MembershipService, member: MemberId, advertised: MemberAddresses) -> MoveOutcome {
+async fn report_move(
+    service: &MembershipService,
+    node: NodeId,
+    member: MemberId,
+    advertised: MemberAddresses,
+) -> MoveOutcome {
     match service.report_move(member, advertised).await {
         Ok(true) => MoveOutcome::Recorded,
         Ok(false) => MoveOutcome::Declined,
         Err(error) => {
-            verbose!("node {}: cannot record the move of {member}: {error}", service.ledger.shared.node());
+            verbose!("node {node}: cannot record the move of {member}: {error}");
             MoveOutcome::Failed
-        }
-    }
-}
-
-/// Resolves with an error if this node turns out to run on a copy of another node's data directory.
-///
-/// While the original node is unreachable, a copy looks like a node that has moved. The copy is detected once the
-/// original responds at the recorded address.
-pub async fn wait_for_original(service: &MembershipService) -> NodeError {
-    let shared = &service.ledger.shared;
-    let memberships = service.ledger.raft.memberships();
-    let mut ticker = Ticker::new(CHECK_INTERVAL);
-    loop {
-        ticker.tick().await;
-        let recorded = memberships.borrow().places.get(&shared.member).cloned();
-        if let Some(recorded) = recorded
-            && is_on_other_computer(&recorded, &shared.place)
-            && service.peers.responds_at(shared.member, &recorded.peer).await
-        {
-            return copy_error(shared.node(), &recorded);
         }
     }
 }
@@ -133,26 +171,6 @@ pub fn copy_error(node: NodeId, original: &MemberAddresses) -> NodeError {
         "node {node} is already running at {}, so this data directory is a copy; hint: {hint}",
         original.http
     )))
-}
-
-/// Returns each member whose advertised addresses differ from the membership, with those addresses.
-fn find_moved_members(service: &MembershipService) -> Vec<(MemberId, MemberAddresses)> {
-    let shared = &service.ledger.shared;
-    let recorded_addresses = service.ledger.raft.memberships().borrow().places.clone();
-    let mut moved = Vec::new();
-    for (member, recorded) in recorded_addresses {
-        let advertised =
-            if member == shared.member { Some(shared.place.clone()) } else { service.peers.verified_addresses(member) };
-        let Some(advertised) = advertised else { continue };
-        // Ignore wildcard addresses and changes between loopback and non-loopback: other members may be unable to reach
-        // the new address.
-        let has_same_scope = advertised.http.is_loopback() == recorded.http.is_loopback();
-        let is_routable = !advertised.http.is_unspecified() && has_same_scope;
-        if is_routable && !recorded.has_same_addresses(&advertised) {
-            moved.push((member, advertised));
-        }
-    }
-    moved
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use actix::Addr;
 use image_cloud_base::task::spawn_blocking;
 use image_cloud_core::election;
 use image_cloud_protocol::event::NodeEventKind;
@@ -14,10 +15,13 @@ use image_cloud_protocol::membership::format_quorum_loss;
 use image_cloud_protocol::peer_frame::HandshakeRejection;
 use image_cloud_protocol::status::StaleData;
 
+use crate::actor::NodeActor;
 use crate::actor::node_core::NodeCoreEvent;
 use crate::data_dir::DataDir;
-use crate::services::Node;
+use crate::raft::RaftNode;
+use crate::state::SharedNodeState;
 use crate::state::quorum::lost_majority;
+use crate::transport::PeerPool;
 
 /// Interval between checks in [`monitor_quorum_loss`].
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -26,14 +30,19 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// Staleness is reported by the leader or was recorded by an earlier run. It is persisted, because a later leader could
 /// not detect it. This function never returns, because the node keeps running without Raft.
-pub async fn stop_if_data_is_stale(directory: &Arc<DataDir>, node: &Node) -> Infallible {
-    let mut local_status = node.membership.peers.membership_status();
+pub async fn stop_if_data_is_stale(
+    directory: &Arc<DataDir>,
+    raft: &RaftNode,
+    peers: &PeerPool,
+    actor: &Addr<NodeActor>,
+) -> Infallible {
+    let mut local_status = peers.membership_status();
     let stale_status = local_status.wait_for(|status| status.stale_data().is_some()).await;
     if let Some(stale_data) = stale_status.ok().and_then(|status| status.stale_data()) {
         let member = directory.member();
         let directory = directory.clone();
         let marker_write = spawn_blocking(move || directory.mark_stale(stale_data));
-        node.ledger.raft.shutdown().await;
+        raft.shutdown().await;
         if let Ok(Err(error)) = marker_write.await {
             log::error!(
                 "node {}: cannot persist the stale data marker, so it will be lost on restart: {error}",
@@ -44,21 +53,20 @@ pub async fn stop_if_data_is_stale(directory: &Arc<DataDir>, node: &Node) -> Inf
         let StaleData { has: log_end, had: once_acknowledged } = stale_data;
         let reason = HandshakeRejection::OldCopy { caller: member, has: log_end, had: once_acknowledged }.to_string();
         // A closed mailbox means that the node is already stopping.
-        let _ = node.actor.send(NodeCoreEvent::from(election::ElectionInput::OldCopy { why: reason })).await;
+        let _ = actor.send(NodeCoreEvent::from(election::ElectionInput::OldCopy { why: reason })).await;
     }
     std::future::pending().await
 }
 
 /// Raises an alarm when fewer than a quorum of members still have their data. Two consecutive checks must agree,
 /// because a member that was unreachable may still be finding out which of its peers restarted without data.
-pub async fn monitor_quorum_loss(node: &Node) -> Infallible {
-    let shared = &node.shared;
+pub async fn monitor_quorum_loss(shared: &SharedNodeState, raft: &RaftNode, peers: &PeerPool) -> Infallible {
     let mut last_observed = Vec::new();
     let mut last_reported = Vec::new();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         // The list is empty as long as the voters with data still form a quorum.
-        let voters_without_data = lost_majority(&node.membership.peers, &node.ledger.raft, shared);
+        let voters_without_data = lost_majority(peers, raft, shared);
         let is_confirmed = voters_without_data == last_observed;
         if is_confirmed && voters_without_data != last_reported {
             if !voters_without_data.is_empty() {

@@ -87,7 +87,7 @@ impl Discovery {
 
             let has_had_time_to_connect = now().since(started_at) >= CONTACT_WINDOW;
             let is_isolated = is_serving && has_had_time_to_connect && self.has_lost_peers();
-            let needs_listeners = is_isolated || self.node.has_join_code(&self.http.access.token.token());
+            let needs_listeners = is_isolated || self.node.join.has_join_code(&self.http.access.token.token());
             let mut hosts = Vec::new();
             if needs_listeners {
                 hosts = spawn_blocking(plausible_addresses).await.unwrap_or_default();
@@ -102,8 +102,8 @@ impl Discovery {
     fn has_lost_peers(&self) -> bool {
         let shared = &self.node.shared;
         let reachable = shared.reachable_members(CONTACT_WINDOW);
-        let voters = self.node.ledger.raft.group().membership().voters;
-        let remote_members = self.node.remote_members();
+        let voters = self.node.raft.group().membership().voters;
+        let remote_members = self.node.join.remote_members();
 
         let reachable_voters = voters.iter().filter(|voter| **voter == shared.member || reachable.contains(voter));
         let has_lost_majority = reachable_voters.count() < majority(voters.len());

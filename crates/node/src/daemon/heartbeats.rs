@@ -9,8 +9,11 @@ use image_cloud_core::heartbeat_filter::HeartbeatFilter;
 use image_cloud_protocol::load::LoadReport;
 
 use crate::actor::outgoing_heartbeat::{HeartbeatInputs, OutgoingHeartbeat, next_heartbeat};
+use crate::jobs::JobQueue;
 use crate::panic_injection::{panic_if_requested, take_failure_request};
-use crate::services::Node;
+use crate::raft::RaftNode;
+use crate::state::SharedNodeState;
+use crate::transport::PeerPool;
 
 pub struct HeartbeatSettings {
     pub interval: Duration,
@@ -21,9 +24,14 @@ pub struct HeartbeatSettings {
 }
 
 /// Sends a heartbeat once per interval to the peers that need one, until Raft stops.
-pub async fn send_heartbeats(node: Arc<Node>, settings: HeartbeatSettings) {
+pub async fn send_heartbeats(
+    shared: Arc<SharedNodeState>,
+    raft: RaftNode,
+    peers: PeerPool,
+    jobs: JobQueue,
+    settings: HeartbeatSettings,
+) {
     let HeartbeatSettings { interval, mut filter, workers } = settings;
-    let raft = &node.ledger.raft;
     let raft_views = raft.views();
     let mut ticker = Ticker::new(interval);
     for sequence in 1.. {
@@ -39,14 +47,14 @@ pub async fn send_heartbeats(node: Arc<Node>, settings: HeartbeatSettings) {
             return;
         }
 
-        let sample = node.jobs.sample_load();
-        let node_view = node.shared.view();
+        let sample = jobs.sample_load();
+        let node_view = shared.view();
         let last_log = raft_views.borrow().last_log;
         // The actor prepared the acknowledgments of the peers' heartbeats earlier, so adjust their times to now.
-        let acks = node.shared.heartbeat_acks.lock().delayed_until(time::now());
-        let agreeing_peers = node.shared.agreeing_peers.lock().clone();
+        let acks = shared.heartbeat_acks.lock().delayed_until(time::now());
+        let agreeing_peers = shared.agreeing_peers.lock().clone();
         let inputs = HeartbeatInputs {
-            member: node.shared.member,
+            member: shared.member,
             unix_ms: time::unix_millis(),
             sequence,
             view: node_view,
@@ -62,6 +70,6 @@ pub async fn send_heartbeats(node: Arc<Node>, settings: HeartbeatSettings) {
         };
 
         let report = LoadReport { disk_headroom_bytes: Some(raft.disk_headroom()), ..report };
-        node.membership.peers.heartbeat(heartbeat, report, acks, &plan);
+        peers.heartbeat(heartbeat, report, acks, &plan);
     }
 }

@@ -28,7 +28,9 @@ use super::own_address::network_host;
 use super::set_log_level;
 use crate::data_dir::{DataDir, DataDirError};
 use crate::http::ServerCertificate;
-use crate::services::{Node, SLOW_DISK_WARNING, health_warnings, slow_disk_warning};
+use crate::raft::RaftNode;
+use crate::services::{SLOW_DISK_WARNING, health_warnings, slow_disk_warning};
+use crate::state::SharedNodeState;
 use crate::transport::NodeTlsConfig;
 
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -52,7 +54,8 @@ pub struct CertificateReloader {
 pub async fn run_housekeeping(
     options: NodeOptions,
     directory: Arc<DataDir>,
-    node: Arc<Node>,
+    shared: Arc<SharedNodeState>,
+    raft: RaftNode,
     mut reloader: CertificateReloader,
 ) {
     let mut sighup = if StandardStream::Stdin.is_terminal() { None } else { Signal::listen(SignalKind::Hangup).ok() };
@@ -77,8 +80,8 @@ pub async fn run_housekeeping(
                 log::error!("node {}: cannot reload the certificate, keeping the current one: {error}", options.id);
             }
         }
-        let usage = measure_resources(&node, directory.path(), &options.config, &reloader.credentials).await;
-        update_warnings(&node, usage, auto_renews);
+        let usage = measure_resources(&raft, directory.path(), &options.config, &reloader.credentials).await;
+        update_warnings(&shared, &raft, usage, auto_renews);
     }
 }
 
@@ -177,14 +180,14 @@ fn reload_log_level(options: &NodeOptions) {
 }
 
 async fn measure_resources(
-    node: &Node,
+    raft: &RaftNode,
     data_dir: &Path,
     config: &ClusterConfig,
     credentials: &NodeTlsCredentials,
 ) -> NodeResources {
     let data_dir = data_dir.to_owned();
     let disk = spawn_blocking(move || disk_space(&data_dir).ok()).await.unwrap_or_default();
-    let (_, ledger_bytes) = node.ledger.raft.read(|ledger| ledger.footprint_bytes());
+    let (_, ledger_bytes) = raft.read(|ledger| ledger.footprint_bytes());
     NodeResources {
         ledger_bytes,
         ledger_limit_bytes: config.limits.ledger_mib << 20,
@@ -212,18 +215,17 @@ fn expiry_floor_warning(floor: UnixMillis, cluster_time: UnixMillis) -> Option<(
 }
 
 /// Stores the current warnings for the node status, and records an event for each new one.
-fn update_warnings(node: &Node, usage: NodeResources, auto_renews: bool) {
+fn update_warnings(shared: &SharedNodeState, raft: &RaftNode, usage: NodeResources, auto_renews: bool) {
     let now = unix_millis();
-    let last_health_check = &node.shared.signs;
+    let last_health_check = &shared.signs;
     let previous_warnings = {
         let (_usage, warnings) = &*last_health_check.lock();
         warnings.clone()
     };
-    let raft = &node.ledger.raft;
     let slow_disk = slow_disk_warning(raft.sustained_sync_latency(), raft.disk_wait_time());
     let (_, floor) = raft.read(|ledger| ledger.expiry_floor());
     let early_expiry = expiry_floor_warning(floor, raft.cluster_time());
-    let problems = health_warnings(node.shared.node(), &usage, now, auto_renews).chain(slow_disk).chain(early_expiry);
+    let problems = health_warnings(shared.node(), &usage, now, auto_renews).chain(slow_disk).chain(early_expiry);
 
     let mut current_warnings = Vec::new();
     for (kind, text) in problems {
@@ -231,7 +233,7 @@ fn update_warnings(node: &Node, usage: NodeResources, auto_renews: bool) {
         let since_unix_ms = if let Some(ongoing) = ongoing {
             ongoing.since_unix_ms
         } else {
-            node.shared.record(log::Level::Warn, NodeEventKind::Alarm { text: text.clone() });
+            shared.record(log::Level::Warn, NodeEventKind::Alarm { text: text.clone() });
             now
         };
         current_warnings.push(NodeHealthWarning { about: kind, text, since_unix_ms });

@@ -9,18 +9,18 @@ use image_cloud_base::timer::Ticker;
 use image_cloud_core::member_presence::{MemberPresenceView, NodeAbsenceTracker, PRESENCE_WINDOW};
 use image_cloud_protocol::event::NodeEventKind;
 
-use crate::services::Node;
+use crate::raft::RaftNode;
+use crate::state::SharedNodeState;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Reports presence changes while the node is active.
-pub async fn report_presence(node: Arc<Node>) {
-    let shared = &node.shared;
+pub async fn report_presence(shared: Arc<SharedNodeState>, raft: RaftNode) {
     let mut ticker = Ticker::new(POLL_INTERVAL);
     let mut tracker = NodeAbsenceTracker::default();
     loop {
         ticker.tick().await;
-        let membership = node.ledger.raft.memberships().borrow().clone();
+        let membership = raft.memberships().borrow().clone();
         let observation = MemberPresenceView {
             members: membership.places.keys().copied().collect(),
             // These are the current voters, or the new ones while a membership change is in progress.

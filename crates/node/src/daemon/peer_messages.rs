@@ -17,7 +17,7 @@ use crate::actor::node_core::NodeCoreEvent;
 use crate::actor::{GetSyncState, HeartbeatReceived};
 use crate::console::log_message;
 use crate::pause;
-use crate::services::Node;
+use crate::services::{Node, SharedKeys};
 use crate::transport::FailureGate;
 use crate::transport::listener::{self, PeerListenerConfig, PeerMessageHandler};
 
@@ -66,12 +66,12 @@ impl PeerMessageHandler for InboundPeerHandler {
     fn heartbeat(&self, received: PeerHeartbeat) {
         let member = received.heartbeat.member;
         // If another computer reaches this node at an additional address, tell discovery to move the node there.
-        if self.discovery_host.is_some() && self.node.remote_members().contains(&member) {
+        if self.discovery_host.is_some() && self.node.join.remote_members().contains(&member) {
             self.node.shared.reachability.reached_address.send_replace(self.discovery_host);
         }
-        self.node.membership.peers.record_heartbeat(member);
+        self.node.peers.record_heartbeat(member);
         if let Some(bytes) = received.report.and_then(|report| report.disk_headroom_bytes) {
-            self.node.ledger.raft.record_disk_headroom(member, bytes);
+            self.node.raft.record_disk_headroom(member, bytes);
         }
         if self.node.actor.try_send(HeartbeatReceived { received, at: time::now() }).is_err() {
             self.log_dropped("a heartbeat");
@@ -79,7 +79,7 @@ impl PeerMessageHandler for InboundPeerHandler {
     }
 
     fn connected(&self, member: MemberId, source: IpAddr) {
-        self.node.membership.peers.record_source(member, source);
+        self.node.peers.record_source(member, source);
     }
 
     fn closed(&self, member: MemberId) {
@@ -113,11 +113,29 @@ impl PeerMessageHandler for InboundPeerHandler {
     }
 
     async fn raft(&self, from: MemberId, request: Vec<u8>) -> Vec<u8> {
-        self.node.ledger.raft.receive(from, request).await
+        self.node.raft.receive(from, request).await
     }
 
-    /// Handles a request about blobs, the stored image files.
+    /// The wire format groups the requests for secrets with those for blobs.
     async fn blob_request(&self, from: MemberId, request: BlobRequest) -> BlobResponse {
-        self.node.blobs.handle_request(from, request).await
+        let Node { blobs, key_sync, token_sync, .. } = &*self.node;
+        match request {
+            BlobRequest::Take(blob) => blobs.fetch_upload(from, blob).await,
+            BlobRequest::Piece { file, from: offset } => blobs.read_chunk(file, offset).await,
+            BlobRequest::Pieces(requests) => BlobResponse::Pieces(blobs.read_chunks(requests).await),
+            BlobRequest::Keys { current } => match key_sync.share_keys(from, current).await {
+                Some(SharedKeys { current, old, .. }) => BlobResponse::Keys { current, old },
+                None => BlobResponse::Missing,
+            },
+            BlobRequest::KeysAndRetirements { current } => match key_sync.share_keys(from, current).await {
+                Some(SharedKeys { current, old, retirements }) => {
+                    BlobResponse::KeysAndRetirements { current, old, retirements }
+                }
+                None => BlobResponse::Missing,
+            },
+            BlobRequest::AdminToken => {
+                token_sync.share_token(from).await.map_or(BlobResponse::Missing, BlobResponse::AdminToken)
+            }
+        }
     }
 }

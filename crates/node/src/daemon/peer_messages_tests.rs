@@ -66,7 +66,7 @@ async fn check_refused_campaign(handler: &InboundPeerHandler) {
 /// The watchdog and the locator act only on an unreachable host, so this reads their state. Their tasks share the
 /// test's thread, and cannot change it meanwhile.
 fn check_transport(handler: &InboundPeerHandler, config: &ClusterConfig) {
-    let peers = &handler.node.membership.peers;
+    let peers = &handler.node.peers;
     let places = BTreeMap::from([(PEER, config.nodes[1].addresses())]);
     peers.update_membership(&Membership { places, ..Membership::default() });
     let has_state = |state: &str| format!("{peers:?}").contains(state);
@@ -82,7 +82,7 @@ fn check_transport(handler: &InboundPeerHandler, config: &ClusterConfig) {
 
 fn check_disk_headroom(handler: &InboundPeerHandler) {
     let voters = BTreeSet::from([handler.node.shared.member, PEER]);
-    let disk_space = handler.node.ledger.raft.disk_space();
+    let disk_space = handler.node.raft.disk_space();
     let ledger_bytes = 0;
     let report = LoadReport { disk_headroom_bytes: Some(100), ..LoadReport::default() };
     handler.heartbeat(PeerHeartbeat { report: Some(report), ..heartbeat().into() });

@@ -229,10 +229,10 @@ fn check_peers(keys: &mut Keys, config: &ClusterConfig, node: &Node) {
     assert_eq!(heartbeats.workers, keys.get::<u32>("jobs.workers"));
     assert_eq!(format!("{:?}", heartbeats.filter), format!("{:?}", HeartbeatFilter::new(interval, suspicion)));
     let connect_timeout = keys.duration("election.raft_election_max_ms") / 4;
-    let peers = format!("{:?}", node.membership.peers);
+    let peers = format!("{:?}", node.peers);
     assert!(peers.contains(&format!("connect_timeout: {connect_timeout:?},")));
-    assert_eq!(node.ledger.lost_after, suspicion);
-    assert_eq!(*node.ledger.first_nodes, [NodeId(1), NodeId(2)]);
+    assert_eq!(node.ledger.settings().lost_after, suspicion);
+    assert_eq!(node.ledger.settings().first_nodes, [NodeId(1), NodeId(2)]);
     assert_eq!(node.shared.settings.random_failures, Some(keys.get("failures.random")));
     assert_eq!(node.shared.settings.strategy, Some(keys.get("election.strategy")));
 }
@@ -252,7 +252,7 @@ fn check_jobs(keys: &mut Keys, config: &ClusterConfig, node: &Node) {
     assert_eq!(node.shared.settings.waiting_per_worker, Some(admission.waiting_per_worker));
     assert_eq!(node.shared.settings.simulated_delay_ms, Some(keys.get("jobs.simulated_delay_ms")));
 
-    let workers = &node.rights.worker_context;
+    let workers = &node.worker_context;
     assert_eq!(workers.simulated_delay, keys.duration("jobs.simulated_delay_ms"));
     let limits = ImageSizeLimits {
         original_bytes: keys.bytes("limits.original_mib"),
@@ -269,7 +269,7 @@ fn check_jobs(keys: &mut Keys, config: &ClusterConfig, node: &Node) {
 }
 
 fn check_http(keys: &mut Keys, server: &HttpServerSettings, node: &Node) {
-    assert_eq!(node.ledger.http_config.tls, keys.get::<HttpTlsMode>("http.tls"));
+    assert_eq!(node.ledger.settings().http.tls, keys.get::<HttpTlsMode>("http.tls"));
     assert!(server.tls.is_some());
     assert!(server.access.every_call);
     assert_eq!(server.access.hosts, keys.get::<Vec<String>>("http.hosts"));
@@ -282,11 +282,11 @@ fn check_http(keys: &mut Keys, server: &HttpServerSettings, node: &Node) {
 }
 
 fn check_blobs(keys: &mut Keys, node: &Node) {
-    assert_eq!(node.blobs.store.directory, keys.get::<PathBuf>("kept").join("kept"));
-    assert_eq!(node.blobs.store.reserved, keys.bytes("limits.kept_free_mib"));
-    assert_eq!(node.blobs.max_user_bytes, keys.bytes("limits.kept_user_mib"));
+    assert_eq!(node.blobs.store().directory, keys.get::<PathBuf>("kept").join("kept"));
+    assert_eq!(node.blobs.store().reserved, keys.bytes("limits.kept_free_mib"));
+    assert_eq!(node.blobs.limits().max_user_bytes, keys.bytes("limits.kept_user_mib"));
     assert_eq!(
-        node.blobs.max_blob_bytes,
+        node.blobs.limits().max_blob_bytes,
         keys.bytes("limits.sealed_mib") + settings::MIB,
         "a blob also holds a preview"
     );

@@ -106,7 +106,7 @@ async fn stop_gracefully(node: &Node, reason: &'static str, finish_timeout: Dura
         return;
     }
     let node_id = node.shared.node();
-    let raft = &node.ledger.raft;
+    let raft = &node.raft;
     let mut views = raft.views();
     let transfer = async {
         // Errors mean that the actor or Raft has already stopped, so there is no transfer to wait for.

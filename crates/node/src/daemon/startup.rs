@@ -5,7 +5,7 @@
 //! process exits, the node enters standby (`standby.rs`), or it moves to another address (`own_address.rs`).
 
 use std::net::{IpAddr, TcpListener};
-use std::sync::{Arc, Once, OnceLock};
+use std::sync::{Arc, Once};
 use std::thread;
 use std::time::Duration;
 
@@ -350,7 +350,7 @@ fn build_worker_context(config: &ClusterConfig, keys: ClusterKeyFileCache) -> Re
         }
     };
     let simulated_delay = Duration::from_millis(config.jobs.simulated_delay_ms);
-    Ok(WorkerContext { keys: Arc::new(keys), cluster_id: OnceLock::new(), cover, limits, simulated_delay })
+    Ok(WorkerContext { keys: Arc::new(keys), cluster_id: Arc::default(), cover, limits, simulated_delay })
 }
 
 #[cfg(test)]

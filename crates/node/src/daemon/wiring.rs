@@ -13,13 +13,12 @@ use image_cloud_base::signals::ShutdownSignalListener;
 use image_cloud_base::task::spawn;
 use image_cloud_base::time;
 use image_cloud_core::failure_injection;
+use image_cloud_protocol::id::MemberId;
 use image_cloud_protocol::time::MonotonicTime;
-use parking_lot::Mutex;
-use rand::SeedableRng;
-use rand::rngs::SmallRng;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
+use super::address_changes::AddressTracker;
 use super::discovery::Discovery;
 use super::housekeeping::{self, CertificateReloader};
 use super::network::NodeNetworkStack;
@@ -34,8 +33,8 @@ use super::shutdown::{self, AfterShutdown, ParentProcess, wait_for_exit_request}
 use super::standby::NodeRunOutcome;
 use super::usage_sampler::sample_usage;
 use super::{
-    address_changes, data_loss, heartbeats, joined_node, member_events, persist_cluster_version, raft_status_log,
-    share_link_listener, standby,
+    data_loss, heartbeats, joined_node, member_events, persist_cluster_version, raft_status_log, share_link_listener,
+    standby,
 };
 use crate::actor::node_core::{NodeCore, NodeCoreEvent, NodeCoreSettings};
 use crate::actor::{NodeActor, NodeActorComponents};
@@ -45,8 +44,9 @@ use crate::jobs::{JobQueue, WorkerContext, start_pool};
 use crate::offline::NodeError;
 use crate::raft::{RaftError, RaftNode};
 use crate::services::{
-    BlobDiskGuard, BlobService, BlobStore, Bucket, ClusterKeyPaths, ClusterKeyStore, HELD_REQUEST_PERMITS,
-    LedgerService, MembershipService, Node, RequestLimits, RightsService, SecretStores,
+    BlobDiskGuard, BlobLimits, BlobService, BlobStore, Bucket, ClusterKeyPaths, ClusterKeyStore, HeaderService,
+    InboxService, InvitationService, JoinService, KeySync, LedgerService, LedgerSettings, MembershipService, Node,
+    OwnerService, RequestLimits, RightsService, ShareLinkService, TokenSync, UserService,
 };
 use crate::state::SharedNodeState;
 use crate::supervisor::{Supervisor, essential};
@@ -54,9 +54,6 @@ use crate::transport::listener::PeerListenerConfig;
 use crate::transport::{NodeTlsConfig, OwnMembershipStatus, PeerPool};
 
 const MAX_PEER_CONNECTIONS: usize = 256;
-
-/// Added to the node's seed, so that the services get their own random sequence.
-const SERVICE_SEED_OFFSET: u64 = 2;
 
 /// How much larger a blob may be than the encrypted ("sealed") image in it. A blob adds a second layer of encryption
 /// and an optional preview.
@@ -123,7 +120,7 @@ pub async fn run_member(
     let node = Arc::new(start_node(&process, &network, worker_context, &http.access, &http_sockets[0])?);
     let peer_server = build_peer_server(&network, &node, tls);
     let peer_listener = serve_peers(&peer_server, peer_sockets)?;
-    let tasks = start_tasks(&process, &network, &node, peer_listener, reloader);
+    let tasks = start_tasks(&process, &node, peer_listener, reloader);
     let is_discoverable = process.chooser.as_ref().is_some_and(AddressChooser::is_discoverable);
     let mut discovery = is_discoverable.then(|| Discovery::new(node.clone(), &http, peer_server));
 
@@ -217,7 +214,7 @@ pub(super) fn start_node(
     access: &HttpAccessPolicy,
     http_socket: &TcpListener,
 ) -> Result<Node, NodeError> {
-    let NodeOptions { config, seed, place, .. } = &process.options;
+    let NodeOptions { config, place, .. } = &process.options;
     let NodeNetworkStack { configured_nodes, faults, peers, raft, .. } = network;
     let member = process.directory.member();
     let address = http_socket.local_addr().map_err(NodeError::system)?;
@@ -227,29 +224,38 @@ pub(super) fn start_node(
     let job_queue = build_job_queue(&shared, config, &worker_context);
     let actor = start_actor(process, network, &shared, &worker_context, &job_queue);
 
-    // Limits the requests that are held during a leader change.
-    let held_request_permits = Arc::new(Semaphore::new(HELD_REQUEST_PERMITS));
-    let ledger = LedgerService {
-        raft: raft.as_ref().clone(),
-        shared: shared.clone(),
-        http_config: Arc::new(config.http.clone()),
-        held_request_permits,
+    let ledger_settings = LedgerSettings {
+        http: config.http.clone(),
         first_nodes: configured_nodes.iter().map(|node| node.id).collect(),
         lost_after: unreachable_timeout(&config.election),
     };
-    let secrets = build_secret_stores(process, &worker_context, access);
-    let blobs = build_blob_service(process, peers, &ledger, secrets)?;
-    let service_seed = seed.wrapping_add(SERVICE_SEED_OFFSET) ^ member.incarnation.0;
+    let raft = raft.as_ref().clone();
+    let ledger = LedgerService::new(raft.clone(), shared.clone(), worker_context.cluster_id.clone(), ledger_settings);
+    let keys = open_key_store(process, &worker_context, access);
+    let key_sync = Arc::new(KeySync::new(ledger.clone(), peers.clone(), keys));
+    let blobs = build_blob_service(process, peers, &ledger)?;
+    let headers = HeaderService::new(ledger.clone(), worker_context.clone(), key_sync.clone());
+    let invitations = InvitationService::new(ledger.clone(), worker_context.clone());
     Ok(Node {
-        membership: MembershipService {
-            node: actor.clone(),
-            ledger: ledger.clone(),
-            peers: peers.clone(),
-            changing: Arc::default(),
-        },
+        membership: MembershipService::new(actor.clone(), ledger.clone(), peers.clone()),
+        join: JoinService::new(ledger.clone(), peers.clone()),
+        users: UserService::new(ledger.clone(), invitations.clone()),
+        rights: RightsService::new(ledger.clone(), headers.clone()),
+        inbox: InboxService::new(ledger.clone(), headers.clone(), blobs.clone()),
+        share_links: ShareLinkService::new(ledger.clone(), headers.clone(), blobs.clone()),
+        owners: OwnerService::new(ledger.clone(), blobs.clone()),
+        token_sync: TokenSync::new(ledger.clone(), peers.clone(), access.token.clone()),
+        ledger,
+        invitations,
+        headers,
+        blobs,
+        key_sync,
         actor,
-        jobs: job_queue,
         shared,
+        raft,
+        peers: peers.clone(),
+        jobs: job_queue,
+        worker_context,
         faults: faults.clone(),
         limits: RequestLimits {
             original_bytes: config.limits.original_mib * MIB,
@@ -257,12 +263,8 @@ pub(super) fn start_node(
             key_bytes: config.limits.key_bytes as usize,
             value_bytes: (config.limits.value_kib as usize) << 10,
         },
-        rights: RightsService { ledger: ledger.clone(), worker_context, blobs: blobs.clone() },
-        blobs,
         link_base_url: share_link_listener::base_url(config, address.port()),
-        ledger,
-        random: Mutex::new(SmallRng::seed_from_u64(service_seed)),
-        standby_requested: Arc::new(Notify::new()),
+        standby_requested: Notify::new(),
     })
 }
 
@@ -297,11 +299,11 @@ pub(super) fn build_core(now: MonotonicTime, options: &NodeOptions, settings: No
     NodeCore::new(now, options.seed, settings).with_heartbeat_timer(heartbeat_interval, heartbeat_phase)
 }
 
-fn build_secret_stores(
+fn open_key_store(
     process: &ProcessContext,
     worker_context: &WorkerContext,
     access: &HttpAccessPolicy,
-) -> SecretStores {
+) -> ClusterKeyStore {
     let NodeOptions { id, config, .. } = &process.options;
     let paths = ClusterKeyPaths {
         supplied: config.secrets_directory(),
@@ -309,8 +311,7 @@ fn build_secret_stores(
         spare: config.data.join(format!("keys-{id}-{}", access.cluster)),
         own_records: process.directory.secrets(),
     };
-    let keys = ClusterKeyStore::open(worker_context.keys.clone(), paths);
-    SecretStores { keys: Arc::new(keys), admin_token: access.token.clone() }
+    ClusterKeyStore::open(worker_context.keys.clone(), paths)
 }
 
 /// Builds the service for blobs, the stored image files. The configuration calls them `kept`.
@@ -318,24 +319,18 @@ fn build_blob_service(
     process: &ProcessContext,
     peers: &PeerPool,
     ledger: &LedgerService,
-    secrets: SecretStores,
 ) -> Result<Arc<BlobService>, NodeError> {
     let config = &process.options.config;
-    let max_blob_bytes = config.limits.sealed_mib * MIB + BLOB_OVERHEAD_BYTES;
-    let max_user_bytes = config.limits.kept_user_mib * MIB;
-    let blobs = BlobService::new(
-        BlobStore { directory: config.blob_directory(), reserved: config.limits.kept_free_mib * MIB },
-        peers.clone(),
-        ledger.clone(),
-        secrets,
-        max_blob_bytes,
-        max_user_bytes,
-    );
+    let store = BlobStore { directory: config.blob_directory(), reserved: config.limits.kept_free_mib * MIB };
+    let limits = BlobLimits {
+        max_blob_bytes: config.limits.sealed_mib * MIB + BLOB_OVERHEAD_BYTES,
+        max_user_bytes: config.limits.kept_user_mib * MIB,
+    };
     // The guard detects an unmounted blob disk, using a marker file as proof that the blob directory was in use.
     // The marker is in `raft/` because older releases refuse to reset a data directory with an unknown entry.
     let guard = BlobDiskGuard { data_root: config.data.clone(), marker: process.directory.raft().join("kept.path") };
     check_blob_directory(guard.clone(), config)?;
-    Ok(Arc::new(blobs.with_storage(guard, process.bucket.clone())))
+    Ok(Arc::new(BlobService::new(store, guard, process.bucket.clone(), peers.clone(), ledger.clone(), limits)))
 }
 
 /// Returns one task that accepts peer connections on all `sockets`. It ends as soon as any of the listeners does.
@@ -367,38 +362,44 @@ fn build_peer_server(network: &NodeNetworkStack, node: &Arc<Node>, tls: NodeTlsC
 /// Spawns the background tasks, such as the peer listener and the heartbeat sender. The node stops if one ends.
 fn start_tasks(
     process: &ProcessContext,
-    network: &NodeNetworkStack,
-    node: &Arc<Node>,
+    node: &Node,
     peer_listener: BoxFuture<'static, ()>,
     reloader: CertificateReloader,
 ) -> Vec<JoinHandle<()>> {
     let ProcessContext { options, directory, via, .. } = process;
     let config = &options.config;
-    let raft = &network.raft;
-    let local_member = directory.member();
-    let blobs_for_repair = node.blobs.clone();
-    let blobs_for_key_sync = node.blobs.clone();
-    let blobs_for_token_sync = node.blobs.clone();
+    let Node { shared, raft, peers, jobs, .. } = node;
 
-    let heartbeats = heartbeats::send_heartbeats(node.clone(), heartbeat_settings(config));
+    let heartbeats = heartbeats::send_heartbeats(
+        shared.clone(),
+        raft.clone(),
+        peers.clone(),
+        jobs.clone(),
+        heartbeat_settings(config),
+    );
     let persist_version =
-        persist_cluster_version::persist_cluster_version(directory.clone(), raft.as_ref().clone(), node.shared.clone());
-    let housekeeping = housekeeping::run_housekeeping(options.clone(), directory.clone(), node.clone(), reloader);
+        persist_cluster_version::persist_cluster_version(directory.clone(), raft.clone(), shared.clone());
+    let housekeeping =
+        housekeeping::run_housekeeping(options.clone(), directory.clone(), shared.clone(), raft.clone(), reloader);
     let tasks = [
         ("peer listener", peer_listener),
         ("heartbeat", heartbeats.boxed()),
-        ("usage sampler", sample_usage(node.jobs.clone()).boxed()),
-        ("status log", raft_status_log::log_status(local_member, raft.as_ref().clone()).boxed()),
-        ("member event", member_events::report_presence(node.clone()).boxed()),
+        ("usage sampler", sample_usage(jobs.clone()).boxed()),
+        ("status log", raft_status_log::log_status(shared.member, raft.clone()).boxed()),
+        ("member event", member_events::report_presence(shared.clone(), raft.clone()).boxed()),
         ("cluster version", persist_version.boxed()),
-        ("address tracking", address_changes::track_address_changes(node.membership.clone(), via.clone()).boxed()),
-        ("member list", joined_node::save_memberships(options.clone(), local_member, raft.memberships()).boxed()),
-        ("blob repair", async move { blobs_for_repair.run_resync_loop().await }.boxed()),
-        ("key sync", async move { blobs_for_key_sync.run_key_sync_loop().await }.boxed()),
-        ("token sync", async move { blobs_for_token_sync.run_token_sync_loop().await }.boxed()),
+        ("address tracking", address_tracker(node).report_moves(node.membership.clone(), via.clone()).boxed()),
+        ("member list", joined_node::save_memberships(options.clone(), shared.member, raft.memberships()).boxed()),
+        ("blob repair", node.blobs.clone().run().boxed()),
+        ("key sync", node.key_sync.clone().run().boxed()),
+        ("token sync", node.token_sync.clone().run().boxed()),
         ("housekeeping", housekeeping.boxed()),
     ];
     tasks.into_iter().map(|(name, task)| spawn_essential(name, task, raft)).collect()
+}
+
+fn address_tracker(node: &Node) -> AddressTracker {
+    AddressTracker { shared: node.shared.clone(), memberships: node.raft.memberships(), peers: node.peers.clone() }
 }
 
 /// Spawns a task whose end counts as a failure of the node, unless Raft has stopped. In that case, either Raft reports
@@ -427,7 +428,7 @@ async fn run_until_stopped(
         // A closed mailbox means that the node is already stopping.
         let _ = node.actor.send(NodeCoreEvent::from(failure_injection::FailureInjectorInput::End)).await;
     };
-    let memberships = node.ledger.raft.memberships();
+    let memberships = node.raft.memberships();
     let member_hosts =
         || memberships.borrow().places.values().filter_map(|member| network_host(&member.peer)).collect();
     let address_change = async {
@@ -437,7 +438,7 @@ async fn run_until_stopped(
 
     let reason = tokio::select! {
         // This process turned out to run on a copy of a running node's data directory.
-        error = address_changes::wait_for_original(&node.membership) => return Err(error),
+        error = address_tracker(node).wait_for_original() => return Err(error),
         // The old address leads to no peer, so a graceful shutdown would only delay the move.
         host = address_change => {
             log::info!("node {id}: this computer's address changed to {host}, restarting there");
@@ -448,9 +449,9 @@ async fn run_until_stopped(
             return Ok(NodeRunOutcome::Reached(host));
         }
         // These two monitors run alongside the others, but never finish.
-        never = data_loss::stop_if_data_is_stale(directory, node) => match never {},
-        never = data_loss::monitor_quorum_loss(node) => match never {},
-        () = wait_for_removal(node) => StopReason::Removed,
+        never = data_loss::stop_if_data_is_stale(directory, &node.raft, &node.peers, &node.actor) => match never {},
+        never = data_loss::monitor_quorum_loss(&node.shared, &node.raft, &node.peers) => match never {},
+        () = wait_for_removal(node.shared.member, &node.raft, &node.peers) => StopReason::Removed,
         description = wait_for_exit_request(signals, parent.as_ref(), end_simulated_failure) => {
             StopReason::ProcessExit(description)
         }
@@ -491,10 +492,9 @@ async fn wait_for_raft_fault(raft: &RaftNode) -> RaftError {
 }
 
 /// Resolves when the local log or a peer reports that this incarnation was removed from the cluster.
-async fn wait_for_removal(node: &Node) {
-    let local_member = node.shared.member;
-    let mut local_status = node.membership.peers.membership_status();
-    let mut memberships = node.ledger.raft.memberships();
+async fn wait_for_removal(local_member: MemberId, raft: &RaftNode, peers: &PeerPool) {
+    let mut local_status = peers.membership_status();
+    let mut memberships = raft.memberships();
     let reported_by_peer = local_status.wait_for(|status| *status == OwnMembershipStatus::Removed);
     let applied_locally = memberships.wait_for(|membership| membership.removed.contains(&local_member));
     // Both futures fail only if the peer pool and Raft have stopped, which is handled elsewhere.

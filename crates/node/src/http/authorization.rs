@@ -257,7 +257,7 @@ async fn authorize(
         if check_stage == SignatureCheckStage::Middleware {
             signature_auth::check_timestamp(node, &unverified_signature)?;
         }
-        let signer = node.rights.authenticate(unverified_signature).await?;
+        let signer = node.users.authenticate(unverified_signature).await?;
         request.extensions_mut().insert(signer);
         return Ok(());
     }

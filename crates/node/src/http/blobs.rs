@@ -106,7 +106,7 @@ pub async fn get(
 ) -> Result<HttpResponse, ApiError> {
     let signer = signature_auth::authenticate_without_body(&node, &request).await?;
     let BlobDownloadQuery { offer, offset } = query.into_inner();
-    node.rights.check_offer_not_ended(signer.user, offer).await?;
+    node.inbox.check_offer_not_ended(signer.user, offer).await?;
     let download = node.blobs.open_offer(signer.user, offer, offset).await?;
     download_response(download, node.into_inner())
 }

@@ -140,7 +140,7 @@ async fn authenticate_and_resolve_quotas(
         }
         None => Vec::new(),
     };
-    let quotas = node.rights.resolve(requested_quotas)?;
+    let quotas = node.users.resolve(requested_quotas)?;
     Ok((signer.user, quotas))
 }
 
@@ -215,7 +215,7 @@ async fn admit_and_run(
     signature: Option<&UnverifiedSignature>,
     body: web::Payload,
 ) -> Result<HttpResponse, ApiError> {
-    let id = request_id(node, request)?;
+    let id = request_id(request)?;
     let length = content_length(node, request)?;
     let sender_and_deadline = job_clients::job_terms(request, signature)?;
     let admission_request = JobAdmissionRequest { id, work: task, bytes: length };

@@ -44,7 +44,7 @@ pub async fn list(
     let signer = signature_auth::authenticate_without_body(&node, &request).await?;
     let after = query.after.unwrap_or_default();
     let limit = query.limit.unwrap_or(MAX_INBOX_PAGE_SIZE);
-    let page = node.rights.list_inbox(signer, after, limit).await?;
+    let page = node.inbox.list(signer, after, limit).await?;
     chunked_body::json(&page, &request)
 }
 
@@ -65,7 +65,7 @@ pub async fn write(
     let (signer, inbox_request) = signature_auth::parse_signed_command::<InboxRequest>(&node, &request, &body).await?;
     validate(&inbox_request)?;
     let fence = Fence::of(&request)?;
-    let response = node.rights.submit_inbox_request(signer, inbox_request, fence.seen).await?;
+    let response = node.inbox.submit(signer, inbox_request, fence.seen).await?;
     chunked_body::json(&response, &request)
 }
 

@@ -92,7 +92,7 @@ pub async fn create_code(
     // the old token could then create a code and redeem it for the new token. So refresh the cache, and check again.
     let token = access.token.reload();
     access.check(&request, RequiredAuth::Token)?;
-    let (secret, expires_at) = node.create_join_code(&token, lifetime_ms).await?;
+    let (secret, expires_at) = node.join.create_join_code(&token, lifetime_ms).await?;
     let code = JoinCode { secret, until: expires_at, authority: access.authority, nodes: addresses }.to_string();
     let mut response = HttpResponse::Ok();
     response.extensions_mut().insert(AdminAction("join code created".to_owned()));
@@ -104,7 +104,8 @@ fn member_addresses(node: &Node, access: &HttpAccessPolicy) -> Result<Vec<HostAn
     let mut addresses = lan_addresses::external_addresses(node, access);
     if addresses.is_empty() {
         // No member has a TLS address for other machines, so fall back to the TLS addresses on loopback.
-        addresses.extend(node.ledger.addresses().into_iter().filter(|address| node.ledger.http_config.is_tls(address)));
+        addresses
+            .extend(node.ledger.addresses().into_iter().filter(|address| node.ledger.settings().http.is_tls(address)));
     }
     if addresses.is_empty() {
         let detail = "the nodes have no TLS address for other computers to join; hint: run `cloud-node create` in a \
@@ -131,7 +132,7 @@ fn member_addresses(node: &Node, access: &HttpAccessPolicy) -> Result<Vec<HostAn
 #[utoipa::path(delete, path = route::JOIN_CODE, operation_id = "join_code_revoke", tag = "cluster",
     security(("admin_token" = [])), responses((status = 204, description = "No join code is valid"), InvitationErrors))]
 pub async fn revoke_code(node: web::Data<Node>) -> Result<HttpResponse, ApiError> {
-    node.revoke_join_code().await?;
+    node.join.revoke_join_code().await?;
     let mut response = HttpResponse::NoContent();
     response.extensions_mut().insert(AdminAction("join code revoked".to_owned()));
     Ok(response.finish())
@@ -152,7 +153,7 @@ pub async fn join(
 ) -> Result<HttpResponse, ApiError> {
     let JoinRequest { secret, until: expires_at, node: joining_node } = body.0;
     // Do not reject an unknown secret yet: its code may be so new that it has not reached this node. Only limit the rate.
-    if !node.is_join_secret(&secret) {
+    if !node.join.is_join_secret(&secret) {
         guess_limiter.try_record_guess(now())?;
     }
     // This check precedes the read barrier, so that a code of another admin token is reported even without a quorum.
@@ -163,8 +164,8 @@ pub async fn join(
     })?;
 
     // The ledger is now up to date, so a secret that is still unknown is invalid.
-    if !node.is_join_secret(&secret) {
-        let cluster_time = node.rights.date();
+    if !node.join.is_join_secret(&secret) {
+        let cluster_time = node.raft.cluster_time();
         return Err(invalid_code_error(expires_at, cluster_time));
     }
 
@@ -181,7 +182,7 @@ pub async fn join(
     secrets.insert(ADMIN_TOKEN_FILE.to_owned(), token.secret().to_owned());
 
     let assigned_id = match &joining_node {
-        Some(joining_node) => Some(node.admit_joining_node(joining_node).await?),
+        Some(joining_node) => Some(node.join.admit_joining_node(joining_node).await?),
         None => None,
     };
     let members = node.membership.list().await?.members;
@@ -192,7 +193,7 @@ pub async fn join(
     node.shared.record(log::Level::Info, NodeEventKind::Administered { what: description, from: peer_ip(&request) });
     if let Some(source) = request.peer_addr() {
         // The request shows at which of its IP addresses this node is reachable from other computers.
-        node.record_join_address(source.ip(), request.app_config().local_addr().ip());
+        node.join.record_join_address(source.ip(), request.app_config().local_addr().ip());
     }
     Ok(HttpResponse::Ok().json(JoinResponse { node: assigned_id, secrets, members }))
 }
@@ -205,7 +206,7 @@ fn invalid_code_error(expires_at: UnixMillis, cluster_time: UnixMillis) -> ApiEr
 
 /// Rejects a code that was not issued under `token`, which the joining computer would receive.
 fn reject_code_of_other_token(node: &Node, token: &AdminToken, secret: &str) -> Result<(), ApiError> {
-    if node.is_code_of_other_token(secret, token) {
+    if node.join.is_code_of_other_token(secret, token) {
         let detail = format!(
             "the join code was issued under a different admin token than that of node {}; hint: run \
              `cloud-node code` on a server for a new code",

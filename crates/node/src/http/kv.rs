@@ -319,7 +319,7 @@ async fn write(
     header_precondition_count: usize,
 ) -> Result<HttpResponse, ApiError> {
     check_operations(&operations, &node.limits)?;
-    let id = request_id(node, request)?;
+    let id = request_id(request)?;
     let result = node.ledger.write(LedgerWriteCommand::kv(id, operations)).await?.answer;
     match to_write_response(&result, id) {
         Ok(response) => Ok(HttpResponse::Ok().json(response)),

@@ -40,7 +40,7 @@ pub fn external_addresses(node: &Node, access: &HttpAccessPolicy) -> Vec<HostAnd
             addresses.push(SocketAddr::new(lan_ip, member.port()).into());
         }
     }
-    addresses.extend(remote.into_iter().filter(|address| node.ledger.http_config.is_tls(address)));
+    addresses.extend(remote.into_iter().filter(|address| node.ledger.settings().http.is_tls(address)));
     addresses
 }
 

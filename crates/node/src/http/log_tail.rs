@@ -38,7 +38,7 @@ pub async fn log(node: web::Data<Node>, query: web::Query<RaftLogTailUrlQuery>) 
         let detail = format!("last={last} is out of range (1 to {MAX_ENTRIES})");
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
-    let tail = node.ledger.raft.last_entries(last, query.all).await;
+    let tail = node.raft.last_entries(last, query.all).await;
     let tail = tail.map_err(|error| ApiError::new(ProblemCode::Internal, format!("cannot read the log: {error}")))?;
     Ok(HttpResponse::Ok().json(tail))
 }

@@ -40,7 +40,7 @@ fn encode_metrics(status: &NodeStatus, request_metrics: &RequestMetrics, node: &
     add_peer_metrics(&registry, status, &counters)?;
     add_resource_metrics(&registry, status)?;
     add_blob_metrics(&registry, node.blobs.report(), node.blobs.counters(), node.shared.link_views())?;
-    let (sync_count, sync_time) = node.ledger.raft.sync_stats();
+    let (sync_count, sync_time) = node.raft.sync_stats();
     add_log_sync_metrics(&registry, sync_count, sync_time)?;
     TextEncoder::new().encode_to_string(&registry.gather())
 }

@@ -81,7 +81,7 @@ pub async fn events(node: web::Data<Node>, query: web::Query<NodeEventsUrlQuery>
 #[utoipa::path(get, path = route::ELECTIONS, operation_id = "cluster_elections", tag = "cluster",
     responses((status = 200, description = "Up to 64 elections, oldest first", body = [ElectionDetails]), CommonErrors))]
 pub async fn elections(node: web::Data<Node>) -> HttpResponse {
-    let elections = node.ledger.raft.elections().into_iter().map(|result| node.shared.election_details(result));
+    let elections = node.raft.elections().into_iter().map(|result| node.shared.election_details(result));
     HttpResponse::Ok().json(elections.collect::<Vec<_>>())
 }
 

@@ -55,7 +55,7 @@ pub async fn state(
     query: web::Query<OwnerStateUrlQuery>,
 ) -> Result<HttpResponse, ApiError> {
     let signer = signature_auth::authenticate_without_body(&node, &request).await?;
-    json(&node.rights.owner_state(signer.user, query.after).await?, &request)
+    json(&node.owners.owner_state(signer.user, query.after).await?, &request)
 }
 
 /// Raise the caller's fence
@@ -68,7 +68,7 @@ pub async fn state(
     responses((status = 200, description = "Committed on a majority of the nodes", body = OwnerChangeResponse), SignedWriteErrors))]
 pub async fn raise_fence(node: web::Data<Node>, request: HttpRequest) -> Result<HttpResponse, ApiError> {
     let signer = signature_auth::authenticate_without_body(&node, &request).await?;
-    json(&node.rights.raise_fence(signer).await?, &request)
+    json(&node.owners.raise_fence(signer).await?, &request)
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -91,7 +91,7 @@ pub async fn read_record(
     query: web::Query<RecordPartUrlQuery>,
 ) -> Result<HttpResponse, ApiError> {
     let signer = signature_auth::authenticate_without_body(&node, &request).await?;
-    let download = node.rights.open_record_part(signer.user, query.part).await?;
+    let download = node.owners.open_record_part(signer.user, query.part).await?;
     download_response(download, node.into_inner())
 }
 
@@ -108,5 +108,5 @@ pub async fn write_record(
     body: body_limits::LargeRawBody,
 ) -> Result<HttpResponse, ApiError> {
     let (signer, write) = signature_auth::parse_large_signed_command(&node, &request, &body).await?;
-    json(&node.rights.write_record(signer, write).await?, &request)
+    json(&node.owners.write_record(signer, write).await?, &request)
 }

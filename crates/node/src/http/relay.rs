@@ -240,7 +240,7 @@ async fn find_offer(node: &Node, recipient: AuthenticatedUser, number: u64) -> R
     // the page may hold a later item instead.
     let after_number = number.saturating_sub(1);
     let page_size = 1;
-    let page = node.rights.list_inbox(recipient, after_number, page_size).await?;
+    let page = node.inbox.list(recipient, after_number, page_size).await?;
     let offer = page.letters.into_iter().find(|item| item.number == number && is_active_offer_to(item, recipient.user));
     offer.ok_or_else(|| ApiError::new(ProblemCode::NotFound, format!("offer {number} not found among your offers")))
 }

@@ -119,5 +119,5 @@ pub async fn header(
 ) -> Result<HttpResponse, ApiError> {
     let (signer, header_request) =
         signature_auth::parse_signed_query::<SealedImageHeaderRequest>(&node, &request, &body).await?;
-    json(&node.rights.create_header_with_latest_keys(signer, header_request).await?, &request)
+    json(&node.headers.create(signer, header_request).await?, &request)
 }

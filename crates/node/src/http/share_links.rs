@@ -27,8 +27,8 @@ use crate::services::Node;
     responses((status = 200, description = "The share links, oldest first", body = ShareLinkListResponse), SignedReadErrors))]
 pub async fn list(node: web::Data<Node>, request: HttpRequest) -> Result<HttpResponse, ApiError> {
     let signer = signature_auth::authenticate_without_body(&node, &request).await?;
-    let links = node.rights.links(signer).await?;
-    let image_list_hashes = node.rights.link_lists(signer.user);
+    let links = node.share_links.list(signer).await?;
+    let image_list_hashes = node.share_links.link_lists(signer.user);
     let base_url = node.link_base_url.address.clone();
     json(&ShareLinkListResponse { address: base_url, links, lists: image_list_hashes, is_editable: true }, &request)
 }
@@ -48,7 +48,7 @@ pub async fn make(
 ) -> Result<HttpResponse, ApiError> {
     let (signer, link_request) =
         signature_auth::parse_signed_command::<CreateShareLinkRequest>(&node, &request, &body).await?;
-    let committed = node.rights.create_link(signer, link_request).await?;
+    let committed = node.share_links.create(signer, link_request).await?;
     let link_number = committed.number.unwrap_or_default();
     json(&node.link_base_url.to_create_response(link_number), &request)
 }
@@ -67,7 +67,7 @@ pub async fn put(
 ) -> Result<HttpResponse, ApiError> {
     let (signer, link_request) = signature_auth::parse_large_signed_command(&node, &request, &body).await?;
     let fence = Fence::of(&request)?;
-    let committed = node.rights.put_link(signer, link_request, fence.seen).await?;
+    let committed = node.share_links.put(signer, link_request, fence.seen).await?;
     let link_number = committed.number.unwrap_or_default();
     json(&node.link_base_url.to_create_response(link_number), &request)
 }
@@ -94,5 +94,5 @@ pub async fn close(
 ) -> Result<HttpResponse, ApiError> {
     // This write has no body, so it is authenticated like a read.
     let signer = signature_auth::authenticate_without_body(&node, &request).await?;
-    json(&node.rights.close_link(signer, query.number).await?, &request)
+    json(&node.share_links.close(signer, query.number).await?, &request)
 }

@@ -16,11 +16,11 @@ use serde::de::DeserializeOwned;
 
 use super::body_limits;
 use super::error::ApiError;
-use crate::services::{AuthenticatedUser, Node, SignedImageHeader, UnverifiedSignature};
+use crate::services::{AuthenticatedUser, Node, SignedImageHeader, UnverifiedSignature, new_request_id};
 
 /// Returns the request's idempotency key, or a new ID if it has none.
-pub fn request_id(node: &web::Data<Node>, request: &HttpRequest) -> Result<RequestId, ApiError> {
-    let Some(value) = request.headers().get(route::REQUEST_ID) else { return Ok(node.new_request_id()) };
+pub fn request_id(request: &HttpRequest) -> Result<RequestId, ApiError> {
+    let Some(value) = request.headers().get(route::REQUEST_ID) else { return Ok(new_request_id()) };
     let text = value.to_str().unwrap_or("(not text)");
     text.parse().map_err(|error| ApiError::new(ProblemCode::BadRequest, format!("{}: {error}", route::REQUEST_ID)))
 }
@@ -139,7 +139,7 @@ pub async fn authenticate(
     let verified_signer = request.extensions().get::<AuthenticatedUser>().copied();
     match verified_signer {
         Some(signer) => Ok(signer),
-        None => Ok(node.rights.authenticate(signature).await?),
+        None => Ok(node.users.authenticate(signature).await?),
     }
 }
 
@@ -147,7 +147,7 @@ pub async fn authenticate(
 /// that create a log entry, so only other requests need this check.
 pub fn check_timestamp(node: &web::Data<Node>, signature: &UnverifiedSignature) -> Result<(), ApiError> {
     let signed_at = signature.authorization.at.0;
-    let cluster_time = node.rights.date().0;
+    let cluster_time = node.raft.cluster_time().0;
     if signed_at.abs_diff(cluster_time) <= MAX_SIGNATURE_SKEW_MS {
         return Ok(());
     }

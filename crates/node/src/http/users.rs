@@ -47,9 +47,9 @@ pub async fn identity(
     access: web::Data<HttpAccessPolicy>,
     request: HttpRequest,
 ) -> Result<HttpResponse, ApiError> {
-    let urls = node.ledger.addresses().into_iter().map(|address| node.ledger.http_config.url(&address));
+    let urls = node.ledger.addresses().into_iter().map(|address| node.ledger.settings().http.url(&address));
     let node_urls = urls.map(|url| lan_addresses::url_for_client(&request, url)).collect();
-    Ok(HttpResponse::Ok().json(node.rights.identity(requires_invitation(&access), node_urls)?))
+    Ok(HttpResponse::Ok().json(node.identity(requires_invitation(&access), node_urls)?))
 }
 
 /// List users in ID order
@@ -66,7 +66,7 @@ pub async fn list(
         ListUsersUrlQuery { name: None, id: None, after } => UserFilter::After(after),
         _ => return Err(ApiError::new(ProblemCode::BadRequest, "name=, id= and after= are mutually exclusive")),
     };
-    json(&node.rights.users(filter).await?, &request)
+    json(&node.users.list(filter).await?, &request)
 }
 
 /// Register a user
@@ -87,7 +87,7 @@ pub async fn register(
     signature_auth::check_body(&signature, &body.0)?;
     let registration: RegisterUserRequest = signature_auth::parse_json(&body.0)?;
     check_name(&registration.name).map_err(|reason| ApiError::new(ProblemCode::BadRequest, reason))?;
-    json(&node.rights.register(signature, registration, requires_invitation(&access)).await?, &request)
+    json(&node.users.register(signature, registration, requires_invitation(&access)).await?, &request)
 }
 
 /// Whether registration requires an invitation. That is so on the listeners that require credentials for every call:
@@ -110,7 +110,7 @@ pub async fn rotate(
 ) -> Result<HttpResponse, ApiError> {
     let (signer, RotateUserKeysRequest { to: new_keys }) =
         signature_auth::parse_signed_command(&node, &request, &body).await?;
-    json(&node.rights.rotate(signer, new_keys).await?, &request)
+    json(&node.users.rotate(signer, new_keys).await?, &request)
 }
 
 /// Create a single-use invitation
@@ -135,7 +135,7 @@ pub async fn invite(
         return Err(ApiError::new(ProblemCode::BadRequest, detail));
     }
 
-    let id = request_id(&node, &request)?;
+    let id = request_id(&request)?;
     let node_addresses = lan_addresses::external_addresses(&node, &access);
     if let Some(name) = &name {
         check_name(name).map_err(|reason| ApiError::new(ProblemCode::BadRequest, reason))?;
@@ -147,7 +147,7 @@ pub async fn invite(
         }
     }
 
-    let (secret, expires_at) = node.rights.invite(id, lifetime_ms, name.as_deref()).await?;
+    let (secret, expires_at) = node.invitations.invite(id, lifetime_ms, name.as_deref()).await?;
     let ca_fingerprint = access.authority;
     // Only a named invitation has a code for `client join`. The API calls that code `line`.
     let code = name.map(|name| {
@@ -172,8 +172,8 @@ pub async fn expel(
     user: web::Path<String>,
 ) -> Result<HttpResponse, ApiError> {
     let user = user.parse().map_err(|reason: String| ApiError::new(ProblemCode::BadRequest, reason))?;
-    let id = request_id(&node, &request)?;
-    json(&node.rights.expel(id, user).await?, &request)
+    let id = request_id(&request)?;
+    json(&node.users.expel(id, user).await?, &request)
 }
 
 /// Reset a user's keys
@@ -193,6 +193,6 @@ pub async fn reset(
     user: web::Path<String>,
 ) -> Result<HttpResponse, ApiError> {
     let user = user.parse().map_err(|reason: String| ApiError::new(ProblemCode::BadRequest, reason))?;
-    let id = request_id(&node, &request)?;
-    json(&node.rights.reset(id, user).await?, &request)
+    let id = request_id(&request)?;
+    json(&node.users.reset(id, user).await?, &request)
 }

@@ -214,7 +214,6 @@ impl<Job> Backlog<Job> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::OnceLock;
 
     use image_cloud_base::config::secrets;
     use image_cloud_image::{CoverImage, ImageSizeLimits};
@@ -260,7 +259,7 @@ mod tests {
         secrets::load_or_create(&directory, NodeId(1)).unwrap();
         let worker_context = WorkerContext {
             keys: Arc::new(ClusterKeyFileCache::open(&directory).unwrap()),
-            cluster_id: OnceLock::new(),
+            cluster_id: Arc::default(),
             cover: CoverImage::access_denied(),
             limits: ImageSizeLimits::default(),
             simulated_delay: Duration::ZERO,

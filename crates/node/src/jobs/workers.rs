@@ -26,7 +26,7 @@ pub(crate) struct WorkerContext {
     /// The cluster keys that encrypt the header of a sealed (encrypted) image.
     pub keys: Arc<ClusterKeyFileCache>,
     /// Unset until the node learns the cluster ID. Seal jobs fail until then.
-    pub cluster_id: OnceLock<ClusterId>,
+    pub cluster_id: Arc<OnceLock<ClusterId>>,
     /// The image that a sealed file displays, e.g. *Access Denied*.
     pub cover: CoverImage,
     pub limits: ImageSizeLimits,

@@ -29,7 +29,7 @@ pub(crate) async fn start_backup_with_references(
     node: &Node,
 ) -> Result<(BackupStream, BTreeSet<BlobRef>), ProblemDetails> {
     node.ledger.read_barrier().await?;
-    let state_copy = node.ledger.raft.replica();
+    let state_copy = node.raft.replica();
     let cluster = state_copy.cluster_id().ok_or_else(|| node.ledger.no_cluster_id())?;
     let members =
         state_copy.members.iter().map(|(member, addresses)| BackupMember { member: *member, place: addresses.clone() });
@@ -37,7 +37,7 @@ pub(crate) async fn start_backup_with_references(
         cluster,
         position: state_copy.position,
         made_unix_ms: unix_millis(),
-        keys: node.rights.worker_context().keys.ring().keys().map(ClusterKey::id).collect(),
+        keys: node.worker_context.keys.ring().keys().map(ClusterKey::id).collect(),
         members: members.collect(),
         amount: state_copy.ledger().record_counts(),
     };

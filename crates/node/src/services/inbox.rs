@@ -10,6 +10,8 @@
 //! An image's *terms* are the owner, initial rights and expiry in its wrap. A *read barrier* waits until this node's
 //! ledger has caught up with the leader's.
 
+use std::sync::Arc;
+
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use image_cloud_base::identity::{self, HpkeBinding};
@@ -20,39 +22,50 @@ use image_cloud_protocol::inbox::{
     InboxAction, InboxItem, InboxItemKind, InboxItemState, InboxLedgerCommand, InboxPage, InboxRequest, InboxResponse,
     MAX_INBOX_PAGE_SIZE, NewInboxItem,
 };
-use image_cloud_protocol::ledger::{
-    CommandCaller, FencedRequest, LedgerCommandOutput, LedgerCommandResult, LedgerError, LedgerWriteCommand,
-};
+use image_cloud_protocol::ledger::{FencedRequest, LedgerError};
 use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_protocol::user::UnixMillis;
 
-use super::rights::{DecryptedImageHeader, RightsService};
+use super::blobs::BlobService;
+use super::headers::{DecryptedImageHeader, HeaderService};
+use super::ledger::{LedgerService, to_inbox_response};
 use super::signature::AuthenticatedUser;
 
 /// Size of a key sealed for a recipient: encapsulated key, ciphertext and tag.
 const SEALED_KEY_BYTES: usize = 32 + 32 + 16;
 
-impl RightsService {
+/// Writes and lists the items of the inbox.
+pub(crate) struct InboxService {
+    ledger: LedgerService,
+    headers: HeaderService,
+    blobs: Arc<BlobService>,
+}
+
+impl InboxService {
+    pub fn new(ledger: LedgerService, headers: HeaderService, blobs: Arc<BlobService>) -> InboxService {
+        InboxService { ledger, headers, blobs }
+    }
+
     /// Creates or responds to an inbox item.
     ///
     /// # Errors
     /// Fails if the header belongs to another cluster or the ledger rejects the command.
-    pub async fn submit_inbox_request(
+    pub async fn submit(
         &self,
         signer: AuthenticatedUser,
         inbox_request: InboxRequest,
         fence: Option<u64>,
     ) -> Result<InboxResponse, ProblemDetails> {
-        let AuthenticatedUser { user, signed, id } = signer;
+        let AuthenticatedUser { user, signed, .. } = signer;
         let action = match inbox_request {
             InboxRequest::Request { header, views } => {
-                let image_header = self.open_base64_header(&header).await?;
+                let image_header = self.headers.open_base64(&header).await?;
                 let owner = image_header.terms.owner;
                 let item = self.new_inbox_item(image_header, owner, InboxItemKind::Request { views }).await?;
                 InboxAction::Write(item)
             }
             InboxRequest::Offer { header, to, bytes, hash, kept: offer_blob } => {
-                let image_header = self.open_base64_header(&header).await?;
+                let image_header = self.headers.open_base64(&header).await?;
                 if image_header.terms.owner != user {
                     return Err(ProblemDetails::new(ProblemCode::Denied, "only the owner of an image can offer it"));
                 }
@@ -62,8 +75,8 @@ impl RightsService {
                     None => InboxAction::Write(item),
                     Some(blob) => {
                         check_sealed_key(&blob)?;
-                        self.blobs().check_exists(blob.file).await?;
-                        let quota_bytes = self.blobs().max_user_bytes;
+                        self.blobs.check_exists(blob.file).await?;
+                        let quota_bytes = self.blobs.limits().max_user_bytes;
                         InboxAction::OfferKept { letter: item, kept: blob, most_bytes: quota_bytes }
                     }
                 }
@@ -75,22 +88,8 @@ impl RightsService {
             InboxRequest::Appear(presence) => InboxAction::Appear(presence),
         };
 
-        let command = InboxLedgerCommand { node: self.ledger.shared.node(), signed, action };
-        let request = self.with_fence(FencedRequest::Letter(Box::new(command)), fence).await?;
-        let response = self.write(LedgerWriteCommand { caller: CommandCaller::User(user), id, request }).await?;
-        let LedgerCommandResult { commit, outcome: Ok(LedgerCommandOutput::Letter(outcome)), .. } = response.answer
-        else {
-            return Err(ProblemDetails::new(ProblemCode::Internal, "unexpected response type from the ledger"));
-        };
-        let (number, state) = outcome.letter.unzip();
-        Ok(InboxResponse { commit, number, state })
-    }
-
-    pub(super) async fn open_base64_header(&self, header: &str) -> Result<DecryptedImageHeader, ProblemDetails> {
-        let header = BASE64_STANDARD.decode(header).map_err(|error| {
-            ProblemDetails::new(ProblemCode::BadRequest, format!("the image header is not valid base64: {error}"))
-        })?;
-        self.open_header(&header).await
+        let command = InboxLedgerCommand { node: self.ledger.shared().node(), signed, action };
+        to_inbox_response(self.ledger.commit_fenced(signer, FencedRequest::Letter(Box::new(command)), fence).await?)
     }
 
     /// Builds an inbox item for a registered user, with the image name encrypted for that user.
@@ -100,13 +99,15 @@ impl RightsService {
         to: UserId,
         kind: InboxItemKind,
     ) -> Result<NewInboxItem, ProblemDetails> {
-        if self.user(to).is_none() {
+        if self.ledger.user(to).is_none() {
             // The recipient may have just registered.
-            self.read_barrier().await?;
+            self.ledger.read_barrier().await?;
         }
-        let recipient =
-            self.user(to).ok_or_else(|| ProblemDetails::new(ProblemCode::NotFound, format!("user {to} not found")))?;
-        let cluster = self.cluster_id()?;
+        let recipient = self
+            .ledger
+            .user(to)
+            .ok_or_else(|| ProblemDetails::new(ProblemCode::NotFound, format!("user {to} not found")))?;
+        let cluster = self.ledger.cluster_id()?;
         let purpose = HpkeBinding::Letter { cluster, image, user: to };
         let Some(encrypted_name) = identity::seal(wrap.name.as_bytes(), &recipient.keys.agreement, &purpose) else {
             return Err(ProblemDetails::new(ProblemCode::Conflict, "cannot encrypt to the recipient's public key"));
@@ -118,16 +119,11 @@ impl RightsService {
     ///
     /// # Errors
     /// Fails if the read barrier cannot reach a quorum.
-    pub async fn list_inbox(
-        &self,
-        signer: AuthenticatedUser,
-        after: u64,
-        limit: usize,
-    ) -> Result<InboxPage, ProblemDetails> {
-        self.read_barrier().await?;
-        let (commit, ledger) = self.ledger.raft.ledger();
+    pub async fn list(&self, signer: AuthenticatedUser, after: u64, limit: usize) -> Result<InboxPage, ProblemDetails> {
+        self.ledger.read_barrier().await?;
+        let (commit, ledger) = self.ledger.raft().ledger();
         let user = signer.user;
-        let now = self.ledger.raft.cluster_time();
+        let now = self.ledger.raft().cluster_time();
         let mut records =
             ledger.inbox().list_after(user, after).filter(|(_, record)| !is_hidden_from(user, &ledger, now, record));
         let page = records.by_ref().take(limit.clamp(1, MAX_INBOX_PAGE_SIZE));
@@ -139,10 +135,10 @@ impl RightsService {
     /// Rejects the download of an offer that has ended. Its blob includes a preview, which the recipient could
     /// otherwise still see without spending a view.
     pub(crate) async fn check_offer_not_ended(&self, user: UserId, number: u64) -> Result<(), ProblemDetails> {
-        let now = self.ledger.raft.cluster_time();
+        let now = self.ledger.raft().cluster_time();
         if self.offer_state(user, number, now) != OfferState::Open {
             // The local state may be missing the offer, or an extension of its image's expiry time.
-            self.read_barrier().await?;
+            self.ledger.read_barrier().await?;
         }
         if self.offer_state(user, number, now) == OfferState::Ended {
             return Err(ProblemDetails::new(ProblemCode::NotFound, LedgerError::NoSuchLetter.to_string()));
@@ -151,7 +147,7 @@ impl RightsService {
     }
 
     fn offer_state(&self, user: UserId, number: u64, now: UnixMillis) -> OfferState {
-        let (_, ledger) = self.ledger.raft.ledger();
+        let (_, ledger) = self.ledger.raft().ledger();
         let Some(record) = ledger.inbox().get_for_user(user, number) else { return OfferState::Unknown };
         if is_hidden_from(user, &ledger, now, record) { OfferState::Ended } else { OfferState::Open }
     }

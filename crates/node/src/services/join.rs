@@ -18,13 +18,13 @@ use image_cloud_protocol::address::HostAndPort;
 use image_cloud_protocol::id::{MemberId, NodeId};
 use image_cloud_protocol::invitation::{SECRET_BYTES, encode_secret};
 use image_cloud_protocol::join::{JoiningNode, RELEASE};
-use image_cloud_protocol::ledger::CommandCaller;
 use image_cloud_protocol::membership::{MAX_MEMBERS, format_node_ids};
 use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_protocol::user::{InvitationId, UnixMillis, UserAccountCommand};
 
-use super::node_handle::Node;
-use crate::transport::probe;
+use super::ledger::LedgerService;
+use super::new_request_id;
+use crate::transport::{PeerPool, probe};
 
 /// How long a node ID stays reserved for a node that has not finished joining, in milliseconds: one week.
 const RESERVATION_TTL_MS: u64 = 7 * 24 * 3_600_000;
@@ -72,7 +72,17 @@ fn hash_fact(text: &str) -> InvitationId {
     InvitationId(blake3::derive_key("image-cloud 2026 join v1", text.as_bytes()))
 }
 
-impl Node {
+/// Issues join codes, and admits the computers that present one.
+pub(crate) struct JoinService {
+    ledger: LedgerService,
+    peers: PeerPool,
+}
+
+impl JoinService {
+    pub fn new(ledger: LedgerService, peers: PeerPool) -> JoinService {
+        JoinService { ledger, peers }
+    }
+
     /// Creates a join code, which replaces the previous one and is valid for `lifetime_ms`, or until `token` is
     /// replaced. Returns its secret and expiry time.
     pub(crate) async fn create_join_code(
@@ -81,7 +91,7 @@ impl Node {
         lifetime_ms: u64,
     ) -> Result<([u8; SECRET_BYTES], UnixMillis), ProblemDetails> {
         let secret = random_bytes().map_err(|error| ProblemDetails::new(ProblemCode::Internal, error.to_string()))?;
-        let until = UnixMillis(self.ledger.raft.cluster_time().0.saturating_add(lifetime_ms));
+        let until = UnixMillis(self.ledger.raft().cluster_time().0.saturating_add(lifetime_ms));
         let encoded_secret = encode_secret(&secret);
         // The facts are committed one by one. Those about the token come first, so that a lagging replica never sees
         // the code without knowing which token issued it.
@@ -96,7 +106,7 @@ impl Node {
             self.submit(UserAccountCommand::Invite { invitation: fact.key(), until }).await?;
         }
         self.ledger.read_barrier().await?;
-        self.shared.reachability.join_code_created.notify_one();
+        self.ledger.shared().reachability.join_code_created.notify_one();
         Ok((secret, until))
     }
 
@@ -108,7 +118,7 @@ impl Node {
     /// Whether any join code is valid under `token`, according to the local state.
     pub(crate) fn has_join_code(&self, token: &AdminToken) -> bool {
         let Some(until) = self.expiry(Fact::CurrentCode) else { return false };
-        if until <= self.ledger.raft.cluster_time() {
+        if until <= self.ledger.raft().cluster_time() {
             return false;
         }
         // If the token has never been replaced, no other token can have issued the code. This also covers the codes of
@@ -121,8 +131,8 @@ impl Node {
 
     /// Returns the other members whose recorded address does not belong to this computer.
     pub(crate) fn remote_members(&self) -> Vec<MemberId> {
-        let mut addresses_by_member = self.ledger.raft.group().membership().places;
-        addresses_by_member.remove(&self.shared.member);
+        let mut addresses_by_member = self.ledger.raft().group().membership().places;
+        addresses_by_member.remove(&self.ledger.shared().member);
         addresses_by_member.retain(|_, addresses| {
             let is_local = addresses.peer.to_socket_addr().is_some_and(|peer| net::is_local(peer.ip()));
             !is_local
@@ -136,8 +146,8 @@ impl Node {
         if net::is_local(source) {
             return;
         }
-        let reachability = &self.shared.reachability;
-        if host == self.shared.address.ip() {
+        let reachability = &self.ledger.shared().reachability;
+        if host == self.ledger.shared().address.ip() {
             reachability.is_confirmed.store(true, Ordering::Relaxed);
             return;
         }
@@ -152,7 +162,7 @@ impl Node {
     /// Whether this is the secret of the valid join code, according to the local state.
     pub(crate) fn is_join_secret(&self, secret: &str) -> bool {
         let Some(until) = self.expiry(Fact::CodeExists { secret }) else { return false };
-        if until <= self.ledger.raft.cluster_time() {
+        if until <= self.ledger.raft().cluster_time() {
             return false;
         }
         // A code that was replaced or revoked is no longer current.
@@ -185,7 +195,7 @@ impl Node {
                 node.release.escape_debug()
             )));
         }
-        let own_address = &self.shared.place.http;
+        let own_address = &self.ledger.shared().place.http;
         if own_address.is_loopback() != node.address.is_loopback() {
             let hint = if node.address.is_loopback() {
                 "omit --address"
@@ -194,7 +204,7 @@ impl Node {
             };
             return Err(conflict(format!(
                 "node {} is at {}, and a cluster cannot mix loopback and network addresses; hint: {hint}",
-                self.shared.node(),
+                self.ledger.shared().node(),
                 own_address
             )));
         }
@@ -216,7 +226,7 @@ impl Node {
             PortProbeOutcome::Refused | PortProbeOutcome::NoAnswer => Err(conflict(format!(
                 "node {} cannot connect to the joining computer at {target}; hint: allow incoming TCP ports {} and {} \
                  in that computer's firewall, or pass its address on the cluster's network with --address",
-                self.shared.node(),
+                self.ledger.shared().node(),
                 node.address.port(),
                 node.peer_address.port()
             ))),
@@ -225,7 +235,7 @@ impl Node {
 
     /// Checks that there is room for another member, or that the member to replace exists and is down.
     async fn check_room_or_replacement(&self, replaces: Option<NodeId>) -> Result<(), ProblemDetails> {
-        let membership = self.ledger.raft.group().membership();
+        let membership = self.ledger.raft().group().membership();
         let Some(node) = replaces else {
             let member_count = membership.places.len();
             if member_count < MAX_MEMBERS {
@@ -240,8 +250,7 @@ impl Node {
                 format_node_ids(membership.nodes())
             )));
         };
-        let is_running =
-            member == self.shared.member || self.membership.peers.responds_at(member, &addresses.peer).await;
+        let is_running = member == self.ledger.shared().member || self.peers.responds_at(member, &addresses.peer).await;
         if is_running {
             return Err(conflict(format!(
                 "node {node} is still running at {}; hint: stop it first, or omit --replace to add a node",
@@ -253,10 +262,10 @@ impl Node {
 
     /// Reserves the lowest ID that no other node has had or reserved.
     async fn reserve_id(&self, address: &HostAndPort) -> Result<NodeId, ProblemDetails> {
-        let membership = self.ledger.raft.group().membership();
+        let membership = self.ledger.raft().group().membership();
         let current_members = membership.places.keys();
         let used: Vec<NodeId> = current_members.chain(&membership.removed).map(|member| member.node).collect();
-        let until = UnixMillis(self.ledger.raft.cluster_time().0.saturating_add(RESERVATION_TTL_MS));
+        let until = UnixMillis(self.ledger.raft().cluster_time().0.saturating_add(RESERVATION_TTL_MS));
         for id in (1..=u16::MAX).map(NodeId).filter(|id| !used.contains(id)) {
             if !self.is_recorded(Fact::IdReserved { id }) {
                 self.submit(reservation_command(id, address, until)).await?;
@@ -272,7 +281,7 @@ impl Node {
 
     fn expiry(&self, fact: Fact<'_>) -> Option<UnixMillis> {
         let key = fact.key();
-        let (_, expiry) = self.ledger.raft.read(|ledger| ledger.invitation_expiry(key));
+        let (_, expiry) = self.ledger.raft().read(|ledger| ledger.invitation_expiry(key));
         expiry
     }
 
@@ -281,9 +290,7 @@ impl Node {
     }
 
     async fn submit(&self, command: UserAccountCommand) -> Result<(), ProblemDetails> {
-        let id = self.new_request_id();
-        let no_signature = None;
-        self.rights.submit_user_command(CommandCaller::Administrator, id, no_signature, command).await.map(drop)
+        self.ledger.commit_as_administrator(new_request_id(), command).await.map(drop)
     }
 }
 

@@ -1,10 +1,12 @@
-//! The services that HTTP handlers and peers call on a running node. [`Node`] bundles them.
+//! The services that HTTP handlers and peers call on a running node, one per subject. [`Node`] bundles them.
 
 pub mod backup;
 mod blobs;
+mod headers;
 mod health_warnings;
 pub mod hold_backoff;
 mod inbox;
+mod invitations;
 mod join;
 mod ledger;
 pub mod members;
@@ -16,16 +18,22 @@ mod share_links;
 mod signature;
 mod users;
 
-pub(crate) use blobs::{BlobCounters, BlobDiskGuard, BlobDownload, BlobReport};
-pub(crate) use blobs::{BlobDirectoryContents, Bucket, blob_search_path, claim_blob_directory};
-pub(crate) use blobs::{BlobService, BlobStore, BlobWriter, store_problem};
-pub(crate) use health_warnings::health_warnings;
-pub(crate) use health_warnings::{SLOW_DISK_WARNING, slow_disk_warning};
-pub(crate) use ledger::{HELD_REQUEST_PERMITS, KvQuery, KvQueryResult, LedgerService};
+pub(crate) use blobs::{
+    BlobCounters, BlobDirectoryContents, BlobDiskGuard, BlobDownload, BlobLimits, BlobReport, BlobService, BlobStore,
+    BlobWriter, Bucket, blob_search_path, claim_blob_directory, store_problem,
+};
+pub(crate) use headers::HeaderService;
+pub(crate) use health_warnings::{SLOW_DISK_WARNING, health_warnings, slow_disk_warning};
+pub(crate) use inbox::InboxService;
+pub(crate) use invitations::InvitationService;
+pub(crate) use join::JoinService;
+pub(crate) use ledger::{KvQuery, KvQueryResult, LedgerService, LedgerSettings};
 pub(crate) use members::MembershipService;
 pub use node_handle::ReadinessKind;
-pub(crate) use node_handle::{Node, RequestLimits, ShareLinkBaseUrl};
+pub(crate) use node_handle::{Node, RequestLimits, ShareLinkBaseUrl, new_request_id};
+pub(crate) use owners::OwnerService;
 pub(crate) use rights::RightsService;
-pub(crate) use secrets::{AdminTokenStore, ClusterKeyPaths, ClusterKeyStore, SecretStores};
+pub(crate) use secrets::{AdminTokenStore, ClusterKeyPaths, ClusterKeyStore, KeySync, SharedKeys, TokenSync};
+pub(crate) use share_links::ShareLinkService;
 pub(crate) use signature::{AuthenticatedUser, SignedImageHeader, UnverifiedSignature};
-pub(crate) use users::UserFilter;
+pub(crate) use users::{UserFilter, UserService};

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix::Addr;
+use image_cloud_base::identity::ClusterKeyPair;
 use image_cloud_base::task::spawn_blocking;
 use image_cloud_base::time::now;
 use image_cloud_core::failure_injection;
@@ -21,26 +22,24 @@ use image_cloud_protocol::node_counters::NodeCounters;
 use image_cloud_protocol::placement::PlacementHints;
 use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_protocol::share_links::CreateShareLinkResponse;
+use image_cloud_protocol::sharing_api::ClusterIdentityResponse;
 use image_cloud_protocol::status::{NodeState, NodeStatus};
-use parking_lot::Mutex;
-use rand::RngExt;
-use rand::rngs::SmallRng;
 use serde::Deserialize;
 use tokio::sync::Notify;
 use utoipa::ToSchema;
 
-use super::blobs::BlobService;
-use super::ledger::LedgerService;
-use super::members::MembershipService;
-use super::rights::RightsService;
+use super::{
+    BlobService, HeaderService, InboxService, InvitationService, JoinService, KeySync, LedgerService,
+    MembershipService, OwnerService, RightsService, ShareLinkService, TokenSync, UserService,
+};
 use crate::actor::node_core::NodeCoreEvent;
 use crate::actor::{GetStatus, NodeActor, PlaceJobs, process_stats};
 use crate::console::log_message;
-use crate::jobs::{Admission, JobAdmissionRequest, JobQueue};
-use crate::raft::StateHashError;
+use crate::jobs::{Admission, JobAdmissionRequest, JobQueue, WorkerContext};
+use crate::raft::{RaftNode, StateHashError};
 use crate::state::SharedNodeState;
 use crate::state::quorum::time_without_quorum;
-use crate::transport::NetworkFaults;
+use crate::transport::{NetworkFaults, PeerPool};
 
 /// `Retry-After` value if the node is not Active or has no coordinator, in milliseconds. It is short because the client
 /// can try another node.
@@ -49,26 +48,34 @@ const RETRY_AFTER_MS: u64 = 20;
 /// `Retry-After` value while another state hash is being computed, in milliseconds.
 const HASH_RETRY_AFTER_MS: u64 = 200;
 
-/// The handle through which requests reach a running node.
+/// The parts of a running node that requests reach: its components, and one service per subject.
 pub(crate) struct Node {
     pub actor: Addr<NodeActor>,
-    /// The queue of image jobs.
-    pub jobs: JobQueue,
     pub shared: Arc<SharedNodeState>,
+    pub raft: RaftNode,
+    pub peers: PeerPool,
+    pub jobs: JobQueue,
+    pub worker_context: Arc<WorkerContext>,
     /// Injected faults on the node's network links.
     pub faults: NetworkFaults,
     pub limits: RequestLimits,
+    pub link_base_url: ShareLinkBaseUrl,
+    /// Notified when an operator requests a shutdown to standby.
+    pub standby_requested: Notify,
+
     pub ledger: LedgerService,
     pub membership: MembershipService,
+    pub join: JoinService,
+    pub users: UserService,
+    pub invitations: InvitationService,
+    pub headers: HeaderService,
     pub rights: RightsService,
-    /// The storage for shared images.
+    pub inbox: InboxService,
+    pub share_links: ShareLinkService,
+    pub owners: OwnerService,
     pub blobs: Arc<BlobService>,
-    /// The base URL of the share links that this node creates.
-    pub link_base_url: ShareLinkBaseUrl,
-    /// Fallback generator for request IDs if the system RNG fails.
-    pub random: Mutex<SmallRng>,
-    /// Notified when an operator requests a shutdown to standby.
-    pub standby_requested: Arc<Notify>,
+    pub key_sync: Arc<KeySync>,
+    pub token_sync: TokenSync,
 }
 
 /// The base URL of share links.
@@ -125,7 +132,7 @@ impl RequestLimits {
 
 impl Node {
     pub(crate) fn counters(&self) -> NodeCounters {
-        let election_messages = self.ledger.raft.group().votes().sent_messages();
+        let election_messages = self.raft.group().votes().sent_messages();
         NodeCounters { worker_busy_ms: self.jobs.busy_time().as_millis() as u64, election_messages }
     }
 
@@ -134,24 +141,36 @@ impl Node {
         if has_http_host_name(&self.shared.place, host) {
             return true;
         }
-        let memberships = self.ledger.raft.memberships();
+        let memberships = self.raft.memberships();
         let membership = memberships.borrow();
         membership.places.get(&self.shared.member).is_some_and(|addresses| has_http_host_name(addresses, host))
     }
 
-    /// Generates an ID for a request that has none.
-    pub fn new_request_id(&self) -> RequestId {
-        // Prefer the system RNG: a seeded generator would repeat IDs after a restart, and those requests would be
-        // wrongly deduplicated.
-        let mut bytes = [0; 16];
-        if aws_lc_rs::rand::fill(&mut bytes).is_err() {
-            self.random.lock().fill(&mut bytes);
-        }
-        RequestId(bytes)
+    /// Returns the cluster ID, public key and time that a client needs to sign requests. The caller supplies
+    /// `needs_invitation` and `nodes`, because they differ between clients.
+    ///
+    /// # Errors
+    /// Fails if the cluster ID is not known yet.
+    pub fn identity(
+        &self,
+        needs_invitation: bool,
+        nodes: Vec<String>,
+    ) -> Result<ClusterIdentityResponse, ProblemDetails> {
+        let cluster_key = self.worker_context.keys.current();
+        Ok(ClusterIdentityResponse {
+            cluster_id: self.ledger.cluster_id()?,
+            key_id: cluster_key.id().to_string(),
+            public_key: ClusterKeyPair::new(cluster_key.secret_bytes()).public(),
+            now: self.raft.cluster_time(),
+            needs_invitation,
+            keeps_pictures: self.blobs.is_enabled(),
+            nodes,
+            version: self.raft.cluster_version(),
+        })
     }
 
     fn knows_cluster_id(&self) -> bool {
-        self.rights.worker_context().cluster_id.get().is_some()
+        self.worker_context.cluster_id.get().is_some()
     }
 
     /// Fails while this node is still waiting for the cluster to form. The error names any unreachable nodes.
@@ -212,7 +231,7 @@ impl Node {
         process_stats::refresh().await;
         let mut status = *self.actor.send(GetStatus).await.map_err(stopping_error)?;
         status.warnings.extend(self.blobs.report().warnings);
-        status.warnings.extend(self.blobs.missing_key_warnings());
+        status.warnings.extend(self.key_sync.missing_key_warnings());
         Ok(status)
     }
 
@@ -261,7 +280,7 @@ impl Node {
 
     fn check_store_ready(&self) -> Result<(), ProblemDetails> {
         // While this node and a peer have different cluster keys, one of them cannot open some images.
-        if let Some(warning) = self.blobs.missing_key_warnings().pop() {
+        if let Some(warning) = self.key_sync.missing_key_warnings().pop() {
             return Err(ProblemDetails::new(ProblemCode::NotActive, warning.text).retry_after(RETRY_AFTER_MS));
         }
         if let Some(leaderless) = time_without_quorum(&self.shared) {
@@ -282,7 +301,7 @@ impl Node {
     /// # Errors
     /// Fails if another hash is being computed.
     pub async fn state_hash(&self) -> Result<(u64, [u8; 32]), ProblemDetails> {
-        let raft = self.ledger.raft.clone();
+        let raft = self.raft.clone();
         let internal = |error: String| ProblemDetails::new(ProblemCode::Internal, error);
         let result = spawn_blocking(move || raft.state_hash()).await.map_err(|error| internal(error.to_string()))?;
         result.map_err(|error| match error {
@@ -292,6 +311,14 @@ impl Node {
             error => internal(error.to_string()),
         })
     }
+}
+
+/// Generates an ID for a request that has none. A seeded generator would repeat IDs after a restart, and those requests
+/// would be wrongly deduplicated.
+pub(crate) fn new_request_id() -> RequestId {
+    let mut bytes = [0; 16];
+    aws_lc_rs::rand::fill(&mut bytes).expect("AWS-LC aborts instead of failing");
+    RequestId(bytes)
 }
 
 fn has_http_host_name(addresses: &MemberAddresses, host: &str) -> bool {

@@ -1,22 +1,33 @@
 //! Reads and changes an owner's fence and record (`protocol/owner.rs`).
 
+use std::sync::Arc;
+
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use image_cloud_protocol::blobs::{BlobRef, FileHash};
-use image_cloud_protocol::cluster_version::ClusterVersion;
 use image_cloud_protocol::id::UserId;
-use image_cloud_protocol::ledger::{CommandCaller, FencedRequest, LedgerRequest, LedgerWriteCommand};
+use image_cloud_protocol::ledger::LedgerRequest;
 use image_cloud_protocol::owner::{
     MAX_RECORD_FOOTPRINT_BYTES, OwnerAction, OwnerChangeResponse, OwnerCommand, OwnerState, PART_OVERHEAD_BYTES,
     RecordPart, RecordPartBody, RecordWrite, RecordWriteRequest,
 };
 use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 
-use super::blobs::BlobDownload;
-use super::rights::RightsService;
+use super::blobs::{BlobDownload, BlobService};
+use super::ledger::LedgerService;
 use super::signature::AuthenticatedUser;
 
-impl RightsService {
+/// Needs cluster version 14.
+pub(crate) struct OwnerService {
+    ledger: LedgerService,
+    blobs: Arc<BlobService>,
+}
+
+impl OwnerService {
+    pub fn new(ledger: LedgerService, blobs: Arc<BlobService>) -> OwnerService {
+        OwnerService { ledger, blobs }
+    }
+
     /// Returns the owner's fence, and the parts of the record that follow `after`. If that part is unknown, or if a
     /// part is lost, returns all of them.
     pub(crate) async fn owner_state(
@@ -24,11 +35,11 @@ impl RightsService {
         owner: UserId,
         after: Option<FileHash>,
     ) -> Result<OwnerState, ProblemDetails> {
-        self.read_barrier().await?;
-        self.require_owner_table().await?;
-        let (_, ledger) = self.ledger.raft.ledger();
+        self.ledger.read_barrier().await?;
+        self.ledger.require_owner_table().await?;
+        let (_, ledger) = self.ledger.raft().ledger();
         let parts: Vec<&RecordPart> = ledger.owners().record(owner).collect();
-        let lost = self.blobs().lost_among(parts.iter().filter_map(|part| part.blob()).collect()).await?;
+        let lost = self.blobs.lost_among(parts.iter().filter_map(|part| part.blob()).collect()).await?;
         let known_parts = parts.iter().position(|part| Some(part.file.hash) == after).map_or(0, |index| index + 1);
         let skipped = if lost.is_empty() { known_parts } else { 0 };
 
@@ -45,12 +56,12 @@ impl RightsService {
     }
 
     pub(crate) async fn open_record_part(&self, owner: UserId, hash: FileHash) -> Result<BlobDownload, ProblemDetails> {
-        self.read_barrier().await?;
-        let (_, ledger) = self.ledger.raft.ledger();
+        self.ledger.read_barrier().await?;
+        let (_, ledger) = self.ledger.raft().ledger();
         let blob = ledger.owners().record(owner).filter_map(RecordPart::blob).find(|blob| blob.hash == hash);
         let blob = blob.ok_or_else(|| ProblemDetails::new(ProblemCode::NotFound, "your record has no such part"))?;
         let offset = 0;
-        self.blobs().open_referenced(blob, offset).await
+        self.blobs.open_referenced(blob, offset).await
     }
 
     pub(crate) async fn raise_fence(&self, signer: AuthenticatedUser) -> Result<OwnerChangeResponse, ProblemDetails> {
@@ -72,9 +83,9 @@ impl RightsService {
             return Err(ProblemDetails::new(ProblemCode::TooLarge, detail));
         }
         for blob in parts.iter().filter_map(RecordPart::blob) {
-            self.blobs().check_exists(blob).await?;
+            self.blobs.check_exists(blob).await?;
         }
-        let write = RecordWrite { last, keep, parts, max_bytes: self.blobs().max_user_bytes };
+        let write = RecordWrite { last, keep, parts, max_bytes: self.blobs.limits().max_user_bytes };
         self.submit_owner_action(signer, OwnerAction::WriteRecord(write)).await
     }
 
@@ -83,38 +94,11 @@ impl RightsService {
         signer: AuthenticatedUser,
         action: OwnerAction,
     ) -> Result<OwnerChangeResponse, ProblemDetails> {
-        self.require_owner_table().await?;
+        self.ledger.require_owner_table().await?;
         let AuthenticatedUser { user, signed, id } = signer;
         let request = LedgerRequest::Owner(Box::new(OwnerCommand { signed, action }));
-        let applied = self.write(LedgerWriteCommand { caller: CommandCaller::User(user), id, request }).await?;
+        let applied = self.ledger.commit_as(user, id, request).await?;
         Ok(OwnerChangeResponse { commit: applied.answer.commit })
-    }
-
-    /// Returns the request for the log, with the fence that its sender saw, if any.
-    pub(super) async fn with_fence(
-        &self,
-        request: FencedRequest,
-        fence: Option<u64>,
-    ) -> Result<LedgerRequest, ProblemDetails> {
-        let Some(fence) = fence else { return Ok(request.into()) };
-        self.require_owner_table().await?;
-        Ok(LedgerRequest::Fenced { fence, request })
-    }
-
-    async fn require_owner_table(&self) -> Result<(), ProblemDetails> {
-        let has_table = || self.ledger.raft.cluster_version() >= ClusterVersion::OWNER_TABLE;
-        if !has_table() {
-            // This node may only be behind.
-            self.read_barrier().await?;
-        }
-        if has_table() {
-            return Ok(());
-        }
-        let detail = format!(
-            "this request needs cluster version {}; hint: ask an administrator to run `client upgrade finish`",
-            ClusterVersion::OWNER_TABLE
-        );
-        Err(ProblemDetails::new(ProblemCode::Conflict, detail))
     }
 }
 

@@ -9,6 +9,7 @@
 //! Recipients authenticate with the link's token instead of a signature. An invalid token never creates a log entry.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -18,8 +19,7 @@ use image_cloud_protocol::blobs::FileHash;
 use image_cloud_protocol::id::{ImageId, UserId};
 use image_cloud_protocol::inbox::InboxResponse;
 use image_cloud_protocol::ledger::{
-    CommandCaller, FencedRequest, LedgerCommandOutput, LedgerCommandResult, LedgerError, LedgerRequest,
-    LedgerWriteCommand,
+    FencedRequest, LedgerCommandOutput, LedgerCommandResult, LedgerError, LedgerRequest,
 };
 use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_protocol::rights::{MAX_VIEWS, ViewBalance};
@@ -30,8 +30,9 @@ use image_cloud_protocol::share_links::{
 };
 use image_cloud_protocol::user::UnixMillis;
 
-use super::blobs::BlobDownload;
-use super::rights::{DecryptedImageHeader, RightsService};
+use super::blobs::{BlobDownload, BlobService};
+use super::headers::{DecryptedImageHeader, HeaderService};
+use super::ledger::{LedgerService, to_inbox_response, unexpected_output};
 use super::signature::AuthenticatedUser;
 
 /// Maximum size of a share link's note: its secret and intended recipient, encrypted for the owner's devices.
@@ -42,23 +43,34 @@ const MAX_CONCURRENT_BLOB_CHECKS: usize = 8;
 /// Number of trailing audit entries searched for an image's most recent view.
 const AUDIT_SCAN_LIMIT: u64 = 64;
 
-impl RightsService {
+/// Creates, lists and serves share links.
+pub(crate) struct ShareLinkService {
+    ledger: LedgerService,
+    headers: HeaderService,
+    blobs: Arc<BlobService>,
+}
+
+impl ShareLinkService {
+    pub fn new(ledger: LedgerService, headers: HeaderService, blobs: Arc<BlobService>) -> ShareLinkService {
+        ShareLinkService { ledger, headers, blobs }
+    }
+
     /// Creates a share link, or adds images to one.
     ///
     /// # Errors
     /// Fails if the signer does not own the images, a blob is missing or the ledger rejects the command.
-    pub async fn create_link(
+    pub async fn create(
         &self,
         signer: AuthenticatedUser,
         request: CreateShareLinkRequest,
     ) -> Result<InboxResponse, ProblemDetails> {
         let link = self.validate_link(signer.user, request, MAX_IMAGES_PER_LINK).await?;
-        let action = ShareLinkAction::Make { link, most_bytes: self.user_quota_bytes() };
+        let action = ShareLinkAction::Make { link, most_bytes: self.blobs.limits().max_user_bytes };
         self.submit_link_action(signer, action, None).await
     }
 
-    /// Creates or edits a share link. Fails like [`create_link`](Self::create_link).
-    pub(crate) async fn put_link(
+    /// Creates or edits a share link. Fails like [`create`](Self::create).
+    pub(crate) async fn put(
         &self,
         signer: AuthenticatedUser,
         PutShareLinkRequest { link, change }: PutShareLinkRequest,
@@ -69,13 +81,8 @@ impl RightsService {
             return Err(ProblemDetails::new(ProblemCode::BadRequest, detail));
         }
         let link = self.validate_link(signer.user, link, MAX_IMAGES_PER_EDITABLE_LINK).await?;
-        let action = ShareLinkAction::Put { link, change, max_bytes: self.user_quota_bytes() };
+        let action = ShareLinkAction::Put { link, change, max_bytes: self.blobs.limits().max_user_bytes };
         self.submit_link_action(signer, action, fence).await
-    }
-
-    /// Returns the storage quota per user. It is a setting of this node, so each command passes it to the ledger.
-    fn user_quota_bytes(&self) -> u64 {
-        self.blobs().max_user_bytes
     }
 
     /// Checks what the ledger cannot: that the images belong to `owner`, and that their blobs exist.
@@ -105,14 +112,14 @@ impl RightsService {
             _ => return bad_request(format!("note must be base64 and at most {MAX_NOTE_BYTES} bytes")),
         };
 
-        self.blobs().check_exists(image_list).await?;
+        self.blobs.check_exists(image_list).await?;
         let checks = stream::iter(images).map(|ShareLinkImage { file, header }| async move {
-            let DecryptedImageHeader { image, terms, .. } = self.open_base64_header(&header).await?;
+            let DecryptedImageHeader { image, terms, .. } = self.headers.open_base64(&header).await?;
             if terms.owner != owner {
                 let detail = "only the owner of an image can create a share link for it";
                 return Err(ProblemDetails::new(ProblemCode::Denied, detail));
             }
-            self.blobs().check_exists(file).await?;
+            self.blobs.check_exists(file).await?;
             Ok((file, image, terms))
         });
         let validated = checks.buffered(MAX_CONCURRENT_BLOB_CHECKS).try_collect().await?;
@@ -123,7 +130,7 @@ impl RightsService {
     ///
     /// # Errors
     /// Fails if the link does not exist.
-    pub async fn close_link(&self, signer: AuthenticatedUser, number: u64) -> Result<InboxResponse, ProblemDetails> {
+    pub async fn close(&self, signer: AuthenticatedUser, number: u64) -> Result<InboxResponse, ProblemDetails> {
         self.submit_link_action(signer, ShareLinkAction::Close { number }, None).await
     }
 
@@ -134,37 +141,29 @@ impl RightsService {
         action: ShareLinkAction,
         fence: Option<u64>,
     ) -> Result<InboxResponse, ProblemDetails> {
-        let AuthenticatedUser { user, signed, id } = signer;
-        let command = ShareLinkCommand { node: self.ledger.shared.node(), signed: Some(signed), action };
-        let request = self.with_fence(FencedRequest::Link(Box::new(command)), fence).await?;
-        let response = self.write(LedgerWriteCommand { caller: CommandCaller::User(user), id, request }).await?;
-        let LedgerCommandResult { commit, outcome: Ok(LedgerCommandOutput::Letter(outcome)), .. } = response.answer
-        else {
-            return Err(ProblemDetails::new(ProblemCode::Internal, "unexpected response type from the ledger"));
-        };
-        let (number, state) = outcome.letter.unzip();
-        Ok(InboxResponse { commit, number, state })
+        let command = ShareLinkCommand { node: self.ledger.shared().node(), signed: Some(signer.signed), action };
+        to_inbox_response(self.ledger.commit_fenced(signer, FencedRequest::Link(Box::new(command)), fence).await?)
     }
 
     /// Lists the signer's share links.
     ///
     /// # Errors
     /// Fails if the read barrier cannot reach a quorum.
-    pub async fn links(&self, signer: AuthenticatedUser) -> Result<Vec<ShareLinkSummary>, ProblemDetails> {
-        self.read_barrier().await?;
-        let (_, ledger) = self.ledger.raft.ledger();
+    pub async fn list(&self, signer: AuthenticatedUser) -> Result<Vec<ShareLinkSummary>, ProblemDetails> {
+        self.ledger.read_barrier().await?;
+        let (_, ledger) = self.ledger.raft().ledger();
         Ok(ledger.links().owned_by(signer.user).map(|(id, link)| summarize_link(&ledger, id, link)).collect())
     }
 
     /// Returns the hash of the image list of each of the owner's links, by link number.
     pub(crate) fn link_lists(&self, owner: UserId) -> BTreeMap<u64, FileHash> {
-        let (_, ledger) = self.ledger.raft.ledger();
+        let (_, ledger) = self.ledger.raft().ledger();
         ledger.links().owned_by(owner).map(|(_, link)| (link.number, link.list.hash)).collect()
     }
 
     /// Returns the link's images that its recipients may no longer access.
     pub(crate) fn revoked_or_expired_images(&self, link_id: UserId) -> Vec<ImageId> {
-        let (_, ledger) = self.ledger.raft.ledger();
+        let (_, ledger) = self.ledger.raft().ledger();
         let Some(link) = ledger.active_link(link_id) else { return Vec::new() };
         let images = link.pictures.keys().copied();
         images.filter(|image| self.link_image_error(&ledger, link_id, *image).is_some()).collect()
@@ -179,15 +178,15 @@ impl RightsService {
             // The ledger deletes the record of a link's image only after the image has expired permanently.
             return Some(LedgerError::Expired);
         };
-        let has_expired = record.expires.is_some_and(|expiry| expiry <= self.ledger.raft.cluster_time());
+        let has_expired = record.expires.is_some_and(|expiry| expiry <= self.ledger.raft().cluster_time());
         has_expired.then_some(LedgerError::Expired)
     }
 
     /// Returns the ledger after a linearizable read. A node that was paused or partitioned may have missed a link's
     /// revocation, and must not serve the link's names and thumbnails.
     async fn catch_up_and_read_ledger(&self) -> Result<Ledger, ProblemDetails> {
-        self.read_barrier().await?;
-        let (_, ledger) = self.ledger.raft.ledger();
+        self.ledger.read_barrier().await?;
+        let (_, ledger) = self.ledger.raft().ledger();
         Ok(ledger)
     }
 
@@ -195,7 +194,7 @@ impl RightsService {
     ///
     /// # Errors
     /// Fails if the link is unknown, expired or revoked.
-    pub async fn link_status(&self, link_id: UserId) -> Result<ShareLinkVisitorInfo, ProblemDetails> {
+    pub async fn status(&self, link_id: UserId) -> Result<ShareLinkVisitorInfo, ProblemDetails> {
         let ledger = self.catch_up_and_read_ledger().await?;
         let link = ledger.active_link(link_id).ok_or_else(link_not_found)?;
         let mut views_left = BTreeMap::new();
@@ -211,7 +210,7 @@ impl RightsService {
     ///
     /// # Errors
     /// Fails if the link is invalid or does not reference the blob, or if access to the blob's image was revoked.
-    pub(crate) async fn download_link_blob(
+    pub(crate) async fn download_blob(
         &self,
         link_id: UserId,
         hash: FileHash,
@@ -228,7 +227,7 @@ impl RightsService {
             }
         }
         let file = link.file(hash).ok_or_else(link_not_found)?;
-        self.blobs().open_linked(link_id, file, offset.min(file.bytes)).await
+        self.blobs.open_linked(link_id, file, offset.min(file.bytes)).await
     }
 
     /// Uses one view of a share link and returns the image's data key. That key alone does not decrypt the stored blob,
@@ -236,18 +235,18 @@ impl RightsService {
     ///
     /// # Errors
     /// Fails if the link is invalid or has no views left.
-    pub async fn record_link_view(
+    pub async fn record_view(
         &self,
         link_id: UserId,
         view_request: ShareLinkViewRequest,
     ) -> Result<ShareLinkViewResponse, ProblemDetails> {
-        let DecryptedImageHeader { image, wrap, .. } = self.open_base64_header(&view_request.header).await?;
+        let DecryptedImageHeader { image, wrap, .. } = self.headers.open_base64(&view_request.header).await?;
 
         // The local state may be outdated. Accepting by mistake is harmless, because the write checks the link again.
         // Before rejecting, this node catches up with the leader.
         let has_image =
             |ledger: &Ledger| ledger.active_link(link_id).is_some_and(|link| link.pictures.contains_key(&image));
-        let (_, is_known_locally) = self.ledger.raft.read(has_image);
+        let (_, is_known_locally) = self.ledger.raft().read(has_image);
         if !is_known_locally {
             let ledger = self.catch_up_and_read_ledger().await?;
             if !has_image(&ledger) {
@@ -257,13 +256,11 @@ impl RightsService {
 
         // The ledger rejects a revoked image even for a repeated request, so this node needs no revocation check.
         let action = ShareLinkAction::View { image };
-        let command = ShareLinkCommand { node: self.ledger.shared.node(), signed: None, action };
+        let command = ShareLinkCommand { node: self.ledger.shared().node(), signed: None, action };
         let request = LedgerRequest::Link(Box::new(command));
-        let response = self
-            .write(LedgerWriteCommand { caller: CommandCaller::User(link_id), id: view_request.id, request })
-            .await?;
+        let response = self.ledger.commit_as(link_id, view_request.id, request).await?;
         let LedgerCommandResult { outcome: Ok(LedgerCommandOutput::Image(outcome)), .. } = response.answer else {
-            return Err(ProblemDetails::new(ProblemCode::Internal, "unexpected response type from the ledger"));
+            return Err(unexpected_output());
         };
         let views_left = outcome.right.map_or(0, |right| right.left);
         Ok(ShareLinkViewResponse { image, key: BASE64_STANDARD.encode(wrap.data_key.0), left: views_left })

@@ -1,25 +1,24 @@
 //! User registration, lookup and signature verification.
 //!
 //! A user signs each request with a key that is registered in the ledger. Registering may require an invitation
-//! (`users/invitations.rs`).
+//! (`invitations.rs`).
 //!
 //! A *read barrier* waits until this node's ledger has caught up with the leader's.
 
-mod invitations;
-
 use std::collections::BTreeMap;
 
-use image_cloud_base::identity::{self, ClusterKeyPair, SignedRequestFields};
+use image_cloud_base::identity::{self, SignedRequestFields};
 use image_cloud_protocol::id::{RequestId, UserId};
-use image_cloud_protocol::ledger::{CommandCaller, LedgerError, LedgerRequest, LedgerWriteCommand};
+use image_cloud_protocol::ledger::{LedgerError, LedgerRequest};
 use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
-use image_cloud_protocol::sharing_api::{ClusterIdentityResponse, RegisterUserRequest, UserChangeResponse, UserList};
+use image_cloud_protocol::sharing_api::{RegisterUserRequest, UserChangeResponse, UserList};
 use image_cloud_protocol::user::{
     MAX_SIGNATURE_SKEW_MS, PublicKey, RegistrationAuthorization, SignatureKeyAndTime, UnixMillis, User,
     UserAccountCommand, UserPublicKeys, resolve_recipient,
 };
 
-use super::rights::RightsService;
+use super::invitations::InvitationService;
+use super::ledger::LedgerService;
 use super::signature::{AuthenticatedUser, UnverifiedSignature};
 
 const MAX_USERS_PER_PAGE: usize = 1000;
@@ -31,9 +30,6 @@ const KEY_RESET_WINDOW_MS: u64 = 7 * 24 * 3_600_000;
 /// a log entry.
 const MAX_CLUSTER_TIME_SKEW_MS: u64 = 5 * MAX_SIGNATURE_SKEW_MS;
 
-/// An administrator's commands are authorized by the admin token instead of a signature.
-const NO_SIGNATURE: Option<SignatureKeyAndTime> = None;
-
 /// Selects the users to list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum UserFilter {
@@ -43,34 +39,15 @@ pub(crate) enum UserFilter {
     After(Option<UserId>),
 }
 
-impl RightsService {
-    /// Returns the cluster time, which is independent of the local clock.
-    pub fn date(&self) -> UnixMillis {
-        self.ledger.raft.cluster_time()
-    }
+/// Registers users, and verifies their signatures.
+pub(crate) struct UserService {
+    ledger: LedgerService,
+    invitations: InvitationService,
+}
 
-    /// Returns the cluster ID, public key and time that a client needs to sign requests. The caller supplies
-    /// `needs_invitation` and `nodes`, because they differ between clients.
-    ///
-    /// # Errors
-    /// Fails if the cluster ID is not known yet.
-    pub fn identity(
-        &self,
-        needs_invitation: bool,
-        nodes: Vec<String>,
-    ) -> Result<ClusterIdentityResponse, ProblemDetails> {
-        let cluster_key = self.worker_context.keys.current();
-        let key_pair = ClusterKeyPair::new(cluster_key.secret_bytes());
-        Ok(ClusterIdentityResponse {
-            cluster_id: self.cluster_id()?,
-            key_id: cluster_key.id().to_string(),
-            public_key: key_pair.public(),
-            now: self.date(),
-            needs_invitation,
-            keeps_pictures: self.blobs.is_enabled(),
-            nodes,
-            version: self.ledger.raft.cluster_version(),
-        })
+impl UserService {
+    pub fn new(ledger: LedgerService, invitations: InvitationService) -> UserService {
+        UserService { ledger, invitations }
     }
 
     /// Verifies the signature of a registered user.
@@ -93,7 +70,8 @@ impl RightsService {
         needs_invitation: bool,
     ) -> Result<UserChangeResponse, ProblemDetails> {
         let RegisterUserRequest { name, keys, invitation } = registration;
-        let AuthenticatedUser { user, signed, id } = self.check_signature(&unverified, &keys.signing)?;
+        let signer = self.check_signature(&unverified, &keys.signing)?;
+        let AuthenticatedUser { user, signed, id } = signer;
         if user != keys.user() || signed.key != keys.id() {
             return Err(ProblemDetails::new(
                 ProblemCode::SignatureRefused,
@@ -104,7 +82,7 @@ impl RightsService {
 
         let admission = match invitation {
             Some(secret) => {
-                let invitation = self.resolve_invitation(&secret, &name, user, id).await?;
+                let invitation = self.invitations.resolve(&secret, &name, user, id).await?;
                 RegistrationAuthorization::Invited(invitation)
             }
             None if needs_invitation => return Err(LedgerError::NotInvited.problem(id)),
@@ -112,8 +90,8 @@ impl RightsService {
         };
 
         let command = UserAccountCommand::Register { name: name.clone(), keys, admission };
-        let commit = self.submit_user_command(CommandCaller::User(user), id, Some(signed), command).await?;
-        self.read_barrier().await?;
+        let commit = self.commit(signer, command).await?;
+        self.ledger.read_barrier().await?;
         // A user ID is normally derived from the keys.
         // But a user who re-registers after a key reset keeps their original ID.
         let registered_user = match self.user_named(&name) {
@@ -124,7 +102,7 @@ impl RightsService {
     }
 
     fn user_named(&self, name: &str) -> Option<User> {
-        let (_, user) = self.ledger.raft.read(|ledger| ledger.user_named(name));
+        let (_, user) = self.ledger.raft().read(|ledger| ledger.user_named(name));
         user
     }
 
@@ -138,10 +116,8 @@ impl RightsService {
         new_keys: UserPublicKeys,
     ) -> Result<UserChangeResponse, ProblemDetails> {
         check_keys(&new_keys)?;
-        let AuthenticatedUser { user, signed, id } = signer;
-        let command = UserAccountCommand::Rotate { to: new_keys };
-        let commit = self.submit_user_command(CommandCaller::User(user), id, Some(signed), command).await?;
-        Ok(UserChangeResponse { commit, user })
+        let commit = self.commit(signer, UserAccountCommand::Rotate { to: new_keys }).await?;
+        Ok(UserChangeResponse { commit, user: signer.user })
     }
 
     /// Removes a user from the cluster.
@@ -149,9 +125,7 @@ impl RightsService {
     /// # Errors
     /// Fails if the user does not exist.
     pub async fn expel(&self, id: RequestId, user: UserId) -> Result<UserChangeResponse, ProblemDetails> {
-        let commit = self
-            .submit_user_command(CommandCaller::Administrator, id, NO_SIGNATURE, UserAccountCommand::Expel { user })
-            .await?;
+        let commit = self.ledger.commit_as_administrator(id, UserAccountCommand::Expel { user }).await?;
         Ok(UserChangeResponse { commit, user })
     }
 
@@ -162,16 +136,9 @@ impl RightsService {
     /// Fails if the user does not exist.
     pub async fn reset(&self, id: RequestId, user: UserId) -> Result<UserChangeResponse, ProblemDetails> {
         // The week starts at the ledger's date, so that must be current.
-        self.read_barrier().await?;
-        let until = UnixMillis(self.date().0.saturating_add(KEY_RESET_WINDOW_MS));
-        let commit = self
-            .submit_user_command(
-                CommandCaller::Administrator,
-                id,
-                NO_SIGNATURE,
-                UserAccountCommand::Reset { user, until },
-            )
-            .await?;
+        self.ledger.read_barrier().await?;
+        let until = UnixMillis(self.ledger.raft().cluster_time().0.saturating_add(KEY_RESET_WINDOW_MS));
+        let commit = self.ledger.commit_as_administrator(id, UserAccountCommand::Reset { user, until }).await?;
         Ok(UserChangeResponse { commit, user })
     }
 
@@ -179,9 +146,9 @@ impl RightsService {
     ///
     /// # Errors
     /// Fails if the read barrier cannot reach a quorum.
-    pub async fn users(&self, filter: UserFilter) -> Result<UserList, ProblemDetails> {
-        self.read_barrier().await?;
-        let (commit, ledger) = self.ledger.raft.ledger();
+    pub async fn list(&self, filter: UserFilter) -> Result<UserList, ProblemDetails> {
+        self.ledger.read_barrier().await?;
+        let (commit, ledger) = self.ledger.raft().ledger();
         let mut users = match &filter {
             UserFilter::Named(name) => ledger.user_named(name).into_iter().collect(),
             UserFilter::Id(id) => ledger.user(*id).into_iter().collect(),
@@ -202,7 +169,7 @@ impl RightsService {
         let mut views_by_user = BTreeMap::new();
         for (name_or_id, views) in recipients {
             let record = match name_or_id.parse() {
-                Ok(id) => self.user(id),
+                Ok(id) => self.ledger.user(id),
                 Err(_) => self.user_named(&name_or_id),
             };
             let user = resolve_recipient(&name_or_id, record)
@@ -216,16 +183,10 @@ impl RightsService {
         Ok(views_by_user)
     }
 
-    /// Commits a command, and returns its position in the log.
-    pub(super) async fn submit_user_command(
-        &self,
-        caller: CommandCaller,
-        id: RequestId,
-        signed: Option<SignatureKeyAndTime>,
-        command: UserAccountCommand,
-    ) -> Result<u64, ProblemDetails> {
-        let request = LedgerRequest::User { signed, command };
-        let applied = self.write(LedgerWriteCommand { caller, id, request }).await?;
+    /// Commits a user's command, and returns its position in the log.
+    async fn commit(&self, signer: AuthenticatedUser, command: UserAccountCommand) -> Result<u64, ProblemDetails> {
+        let request = LedgerRequest::User { signed: Some(signer.signed), command };
+        let applied = self.ledger.commit_as(signer.user, signer.id, request).await?;
         Ok(applied.answer.commit)
     }
 
@@ -235,11 +196,13 @@ impl RightsService {
         let identity::AuthorizationHeader { user, key: key_id, .. } = unverified.authorization;
         let may_sign =
             |record: &User| record.keys.id() == key_id && !record.is_expelled && !self.has_revoked_keys(user);
-        if let Some(record) = self.user(user).filter(may_sign) {
+        if let Some(record) = self.ledger.user(user).filter(may_sign) {
             return Ok(record.keys.signing);
         }
-        self.read_barrier().await?;
-        let Some(record) = self.user(user) else { return Err(LedgerError::UnknownCaller.problem(unverified.id)) };
+        self.ledger.read_barrier().await?;
+        let Some(record) = self.ledger.user(user) else {
+            return Err(LedgerError::UnknownCaller.problem(unverified.id));
+        };
         if may_sign(&record) {
             return Ok(record.keys.signing);
         }
@@ -254,7 +217,7 @@ impl RightsService {
     }
 
     fn has_revoked_keys(&self, user: UserId) -> bool {
-        let (_, is_revoked) = self.ledger.raft.read(|ledger| ledger.has_revoked_keys(user));
+        let (_, is_revoked) = self.ledger.raft().read(|ledger| ledger.has_revoked_keys(user));
         is_revoked
     }
 
@@ -263,7 +226,7 @@ impl RightsService {
         unverified: &UnverifiedSignature,
         key: &PublicKey,
     ) -> Result<AuthenticatedUser, ProblemDetails> {
-        let cluster = self.cluster_id()?;
+        let cluster = self.ledger.cluster_id()?;
         let UnverifiedSignature { authorization, id, method, path } = unverified;
         let identity::AuthorizationHeader { user, key: key_id, at: signed_at, body, signature } = *authorization;
         let request = SignedRequestFields { cluster, user, key: key_id, method, path, body, at: signed_at, id: *id };
@@ -273,7 +236,7 @@ impl RightsService {
         }
         // The ledger checks the timestamp precisely against the log entry. This coarse check avoids an entry for a
         // signature that would certainly fail.
-        let now = self.date();
+        let now = self.ledger.raft().cluster_time();
         if signed_at.0.abs_diff(now.0) > MAX_CLUSTER_TIME_SKEW_MS {
             return Err(LedgerError::NotOfThisTime { now_unix_ms: now.0 }.problem(*id));
         }

@@ -122,8 +122,8 @@ struct LinkStatusResponse {
 
 async fn get_status(node: web::Data<Node>, request: HttpRequest) -> Result<HttpResponse, ApiError> {
     let link = link_id_after_recovery(&node, &request).await?;
-    let info = node.rights.link_status(link).await?;
-    let hidden_images = node.rights.revoked_or_expired_images(link);
+    let info = node.share_links.status(link).await?;
+    let hidden_images = node.share_links.revoked_or_expired_images(link);
     Ok(HttpResponse::Ok().json(LinkStatusResponse { info, revoked: hidden_images }))
 }
 
@@ -142,7 +142,7 @@ async fn get_blob(
     let link = link_id_after_recovery(&node, &request).await?;
     let hash_text = request.match_info().query("hash");
     let hash: FileHash = hash_text.parse().map_err(|error: String| ApiError::new(ProblemCode::BadRequest, error))?;
-    let download = node.rights.download_link_blob(link, hash, query.from).await.map_err(hide_storage_error)?;
+    let download = node.share_links.download_blob(link, hash, query.from).await.map_err(hide_storage_error)?;
     download_response(download, node.into_inner())
 }
 
@@ -162,7 +162,7 @@ async fn record_view(
     view_request: body_limits::SmallJsonBody<ShareLinkViewRequest>,
 ) -> Result<HttpResponse, ApiError> {
     let link = link_id_after_recovery(&node, &request).await?;
-    let view = node.rights.record_link_view(link, view_request.0).await?;
+    let view = node.share_links.record_view(link, view_request.0).await?;
     // Also count the view in this node's metrics.
     node.shared.record_link_view();
     Ok(HttpResponse::Ok().json(view))

@@ -74,11 +74,11 @@ impl BlobService {
     ) -> Result<BlobDownload, ProblemDetails> {
         // An offer's blob never changes, so the local ledger is enough for a known offer. Any other number may be a new
         // offer or a share link, whose list can lose images. Both require catching up with the leader first.
-        let (_, is_known_offer) = self.ledger.raft.read(|ledger| ledger.inbox().offer_blobs().offer(offer).is_some());
+        let (_, is_known_offer) = self.ledger.raft().read(|ledger| ledger.inbox().offer_blobs().offer(offer).is_some());
         if !is_known_offer {
             self.ledger.read_barrier().await?;
         }
-        let (_, blob) = self.ledger.raft.read(|ledger| ledger.find_blob(user, offer));
+        let (_, blob) = self.ledger.raft().read(|ledger| ledger.find_blob(user, offer));
         let not_found = || ProblemDetails::new(ProblemCode::NotFound, format!("no image is stored for offer {offer}"));
         self.open_referenced(blob.ok_or_else(not_found)?, offset).await
     }

@@ -52,7 +52,7 @@ impl BlobService {
     }
 
     async fn collect(&self, collector: &mut BlobCollector) -> Result<(), BlobStoreError> {
-        let (_, ledger) = self.ledger.raft.ledger();
+        let (_, ledger) = self.ledger.raft().ledger();
         let should_advance_timers = collector.start(now());
         let Some(mut inventory) = self.backend.inventory(ledger.clone(), should_advance_timers).await? else {
             return Ok(());
@@ -80,7 +80,7 @@ impl BlobService {
                 return Ok(());
             }
             let batch = batch.to_vec();
-            let (_, current_ledger) = self.ledger.raft.ledger();
+            let (_, current_ledger) = self.ledger.raft().ledger();
             // The checker also moves to a blocking thread and back.
             let checking = self.store.run_blocking(move || {
                 let confirmed = checker.confirm(batch, current_ledger);

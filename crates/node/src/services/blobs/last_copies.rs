@@ -27,8 +27,8 @@ impl BlobService {
     /// must have caught up with the ledger.
     pub(crate) async fn may_hold_last_copy(&self, leaving: &BTreeSet<MemberId>) -> Result<bool, ProblemDetails> {
         let UnconfirmedBlobs { blobs, lost } = self.unconfirmed_blobs().await?;
-        let mut staying = &self.members() - leaving;
-        staying.remove(&self.ledger.shared.member);
+        let mut staying = &self.ledger.members() - leaving;
+        staying.remove(&self.ledger.shared().member);
         let mut unreachable = BTreeSet::new();
 
         for batch in blobs.chunks(MAX_BATCH_BLOBS) {
@@ -49,7 +49,7 @@ impl BlobService {
     }
 
     async fn unconfirmed_blobs(&self) -> Result<UnconfirmedBlobs, ProblemDetails> {
-        let (_, ledger) = self.ledger.raft.ledger();
+        let (_, ledger) = self.ledger.raft().ledger();
         // A survey of a large directory can outlast one request. The second request waits for the same survey.
         let is_current = self.status().await.is_current || self.status().await.is_current;
         let monitor = self.monitor.clone();

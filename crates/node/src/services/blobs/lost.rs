@@ -19,7 +19,7 @@ impl BlobService {
         // set of lost blobs. If that fails, use the last known state.
         self.catch_up().await;
         let monitor = self.monitor.clone();
-        let (_, ledger) = self.ledger.raft.ledger();
+        let (_, ledger) = self.ledger.raft().ledger();
         let find_shares = move || Ok(find_lost_shares(&ledger, owner, monitor.core.lock().lost()));
         self.store.run_blocking(find_shares).await.map_err(store_problem)
     }

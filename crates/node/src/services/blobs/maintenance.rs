@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -42,7 +43,7 @@ struct SurveyState {
 
 impl BlobService {
     /// Repairs, scrubs and collects blobs while the node runs.
-    pub async fn run_resync_loop(&self) {
+    pub async fn run(self: Arc<Self>) {
         // A node that is still replaying its log would fetch blobs that were withdrawn long ago.
         while self.ledger.read_barrier().await.is_err() {
             sleep(STARTUP_RETRY_DELAY).await;
@@ -148,8 +149,8 @@ impl BlobService {
 
         // Bring the core up to date, first with the ledger and then with the backend.
         let monitor = self.monitor.clone();
-        let (_, ledger) = self.ledger.raft.ledger();
-        let members = self.members();
+        let (_, ledger) = self.ledger.raft().ledger();
+        let members = self.ledger.members();
         let previous = state.last_surveyed_ledger.replace(ledger.clone());
         let request =
             spawn_essential(move || report_ledger_to_core(&monitor, &ledger, previous, members, is_thorough_demanded))
@@ -201,16 +202,16 @@ impl BlobService {
     fn update_warnings(&self, warnings: &mut BlobWarnings, status: &BlobStatus, free_bytes: Option<u64>) {
         let profile = self.backend.profile();
         let health = BlobHealth {
-            node: self.ledger.shared.node(),
+            node: self.ledger.shared().node(),
             status,
             corrupt: self.counters().corrupt,
             free_bytes: if self.is_enabled() { free_bytes } else { None },
             store: &self.store,
             profile: &profile,
-            max_blob_bytes: self.max_blob_bytes,
+            max_blob_bytes: self.limits.max_blob_bytes,
         };
         for text in warnings.update(now(), unix_millis(), &health) {
-            self.ledger.shared.record(log::Level::Warn, NodeEventKind::Alarm { text });
+            self.ledger.shared().record(log::Level::Warn, NodeEventKind::Alarm { text });
         }
     }
 }

@@ -27,7 +27,6 @@ mod directory;
 mod disk_guard;
 mod download;
 mod gc;
-mod key_sync;
 mod last_copies;
 mod layout;
 mod lost;
@@ -38,7 +37,6 @@ mod repair;
 mod store;
 #[cfg(test)]
 mod test_fixtures;
-mod token_sync;
 mod uploads;
 mod verify;
 mod warnings;
@@ -75,7 +73,6 @@ pub(crate) use self::monitor::{BlobCounters, BlobReport};
 use self::peers::CHUNK_TIMEOUT;
 pub(crate) use self::store::BlobStoreError;
 use super::ledger::LedgerService;
-use super::secrets::SecretStores;
 use crate::transport::PeerPool;
 
 /// Maximum number of chunk requests in flight for all repairs. At the minimum supported bandwidth, they complete within
@@ -96,16 +93,10 @@ const OVERLOAD_RETRY_AFTER_MS: u64 = 1000;
 
 /// Stores, replicates and serves this node's blobs.
 pub(crate) struct BlobService {
-    pub store: BlobStore,
-    /// The connections to the other nodes.
-    pub peers: PeerPool,
-    pub ledger: LedgerService,
-    /// The cluster keys and the admin token, which are also synchronized between nodes.
-    secrets: SecretStores,
-    /// Maximum size of one blob.
-    pub max_blob_bytes: u64,
-    /// Storage quota per user.
-    pub max_user_bytes: u64,
+    store: BlobStore,
+    peers: PeerPool,
+    ledger: LedgerService,
+    limits: BlobLimits,
     transfer_permits: Arc<Semaphore>,
     /// A separate pool for downloads through share links, so that they cannot starve registered users.
     link_download_permits: Arc<Semaphore>,
@@ -117,9 +108,13 @@ pub(crate) struct BlobService {
     repair_request_permits: Arc<Semaphore>,
     /// New uploads that are being replicated to this node.
     arriving_uploads: Mutex<BTreeSet<BlobRef>>,
-    key_warnings: Mutex<key_sync::KeyWarnings>,
-    /// Lets one request at a time ask the peers for a key, so that made-up key IDs cannot flood them.
-    key_fetch_permit: Semaphore,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct BlobLimits {
+    pub max_blob_bytes: u64,
+    /// The storage quota per user. It is a setting of this node, so each command passes it to the ledger.
+    pub max_user_bytes: u64,
 }
 
 /// A permit for one upload or download, released on drop.
@@ -129,51 +124,54 @@ pub(crate) struct BlobTransferPermit {
 }
 
 impl BlobService {
+    /// Stores the blobs in `bucket` if there is one, and otherwise in the directory of `store`. `disk_guard` detects a
+    /// directory whose disk is not mounted.
     pub fn new(
         store: BlobStore,
+        disk_guard: BlobDiskGuard,
+        bucket: Option<Bucket>,
         peers: PeerPool,
         ledger: LedgerService,
-        secrets: SecretStores,
-        max_blob_bytes: u64,
-        max_user_bytes: u64,
+        limits: BlobLimits,
     ) -> BlobService {
         let monitor = Arc::new(BlobMonitor::new());
-        let disk_guard = None;
+        let backend: Box<dyn BlobBackend> = match bucket {
+            Some(bucket) => Box::new(BucketBackend::new(
+                bucket,
+                store.directory.clone(),
+                disk_guard,
+                ledger.clone(),
+                monitor.clone(),
+            )),
+            None => Box::new(DirectoryBackend::new(store.clone(), Some(disk_guard), ledger.clone(), monitor.clone())),
+        };
         BlobService {
-            backend: Box::new(DirectoryBackend::new(store.clone(), disk_guard, ledger.clone(), monitor.clone())),
+            backend,
             store,
             peers,
             ledger,
-            secrets,
-            max_blob_bytes,
-            max_user_bytes,
+            limits,
             transfer_permits: Arc::new(Semaphore::new(MAX_TRANSFERS)),
             link_download_permits: Arc::new(Semaphore::new(MAX_TRANSFERS)),
             per_link_permits: Mutex::default(),
             monitor,
             repair_request_permits: Arc::new(Semaphore::new(MAX_REPAIR_CHUNKS)),
             arriving_uploads: Mutex::default(),
-            key_warnings: Mutex::default(),
-            key_fetch_permit: Semaphore::new(1),
         }
     }
 
-    /// Selects the backend: `bucket` if there is one, and otherwise the directory. `disk_guard` detects a directory
-    /// whose disk is not mounted.
-    pub(crate) fn with_storage(self, disk_guard: BlobDiskGuard, bucket: Option<Bucket>) -> BlobService {
-        let store = self.store.clone();
-        let ledger = self.ledger.clone();
-        let monitor = self.monitor.clone();
-        let backend: Box<dyn BlobBackend> = match bucket {
-            Some(bucket) => Box::new(BucketBackend::new(bucket, store.directory, disk_guard, ledger, monitor)),
-            None => Box::new(DirectoryBackend::new(store, Some(disk_guard), ledger, monitor)),
-        };
-        BlobService { backend, ..self }
+    pub fn limits(&self) -> BlobLimits {
+        self.limits
+    }
+
+    #[cfg(test)]
+    pub fn store(&self) -> &BlobStore {
+        &self.store
     }
 
     /// Whether blob storage is enabled. A storage quota of zero disables it.
     pub fn is_enabled(&self) -> bool {
-        self.max_user_bytes > 0
+        self.limits.max_user_bytes > 0
     }
 
     /// Fails if blob storage is disabled.
@@ -200,8 +198,8 @@ impl BlobService {
     /// # Errors
     /// Fails if no quorum stores the blob.
     pub async fn replicate(&self, blob: BlobRef) -> Result<(), ProblemDetails> {
-        let voters = self.ledger.raft.memberships().borrow().voters.clone();
-        let (other_voters, mut missing_acks) = plan_replication(voters, self.ledger.shared.member);
+        let voters = self.ledger.raft().memberships().borrow().voters.clone();
+        let (other_voters, mut missing_acks) = plan_replication(voters, self.ledger.shared().member);
         let rpc_timeout = REPLICATION_TIMEOUT + max_transfer_time(blob.bytes as usize);
         // `Take` asks a peer to fetch the blob from this node. It responds with `Taken` once the blob is stored.
         let replicate_to = async |member| {
@@ -241,7 +239,7 @@ impl BlobService {
         // transferring data.
         let probe = BlobRequest::Piece { file: blob, from: blob.bytes };
         let send_probe = async |member| self.peers.blob_request(member, probe.clone(), CHUNK_TIMEOUT).await;
-        let mut pending: FuturesUnordered<_> = self.other_voters().into_iter().map(send_probe).collect();
+        let mut pending: FuturesUnordered<_> = self.ledger.other_voters().into_iter().map(send_probe).collect();
         while let Some(response) = pending.next().await {
             if matches!(response, Ok(BlobResponse::Piece(_))) {
                 return Ok(());
@@ -252,16 +250,6 @@ impl BlobService {
         local_lookup.map_err(store_problem)?;
         let detail = "the file for this offer was not found on any node; hint: share the image again";
         Err(ProblemDetails::new(ProblemCode::NotFound, detail))
-    }
-
-    /// All members, including this node and the learners.
-    fn members(&self) -> BTreeSet<MemberId> {
-        self.ledger.raft.memberships().borrow().places.keys().copied().collect()
-    }
-
-    pub(super) fn other_voters(&self) -> Vec<MemberId> {
-        let local_member = self.ledger.shared.member;
-        self.ledger.raft.memberships().borrow().voters.iter().copied().filter(|voter| *voter != local_member).collect()
     }
 }
 

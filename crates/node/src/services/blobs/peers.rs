@@ -17,7 +17,6 @@ use tokio::sync::Semaphore;
 use super::BlobService;
 use super::backend::BlobBackend;
 use super::store::BlobStoreError;
-use crate::services::secrets::SharedKeys;
 use crate::transport::{PeerPool, RpcError};
 
 /// Timeout for fetching one chunk from a peer.
@@ -127,8 +126,9 @@ impl BlobService {
     /// Returns all other members, including learners, in the order in which to ask them for `blob`. The order depends
     /// on the hash, which spreads the load.
     pub(super) fn sources(&self, blob: BlobRef) -> Vec<BlobSource> {
-        let shared = &self.ledger.shared;
-        let mut members: Vec<MemberId> = self.members().into_iter().filter(|member| *member != shared.member).collect();
+        let shared = self.ledger.shared();
+        let mut members: Vec<MemberId> =
+            self.ledger.members().into_iter().filter(|member| *member != shared.member).collect();
         if members.is_empty() {
             return Vec::new();
         }
@@ -143,41 +143,20 @@ impl BlobService {
         members.into_iter().map(|member| BlobSource { timeout: timeout_for(member), ..self.source(member) }).collect()
     }
 
-    /// Handles a blob request from a peer.
-    pub async fn handle_request(&self, caller: MemberId, request: BlobRequest) -> BlobResponse {
-        match request {
-            BlobRequest::Take(blob) => self.fetch_upload(caller, blob).await,
-            // A non-member must never receive a new secret, even if its certificate is valid.
-            BlobRequest::Keys { .. } | BlobRequest::KeysAndRetirements { .. } | BlobRequest::AdminToken
-                if !self.members().contains(&caller) =>
-            {
-                BlobResponse::Missing
-            }
-            BlobRequest::Keys { current } => match self.share_keys(caller.node, current).await {
-                Some(SharedKeys { current, old, .. }) => BlobResponse::Keys { current, old },
-                None => BlobResponse::Missing,
-            },
-            BlobRequest::KeysAndRetirements { current } => match self.share_keys(caller.node, current).await {
-                Some(SharedKeys { current, old, retirements }) => {
-                    BlobResponse::KeysAndRetirements { current, old, retirements }
-                }
-                None => BlobResponse::Missing,
-            },
-            BlobRequest::AdminToken => self.share_token().await,
-            BlobRequest::Piece { file, from: offset } => match self.read_chunks(vec![(file, offset)]).await.pop() {
-                Some(BlobChunk::Data(chunk)) => BlobResponse::Piece(chunk),
-                Some(BlobChunk::Absent) => BlobResponse::Missing,
-                // The wire format has no response for an unknown result, and `Missing` would confirm that the blob is
-                // absent. `Full` stands in, because `request_chunk` treats every other response as unknown.
-                Some(BlobChunk::Unknown) | None => BlobResponse::Full,
-            },
-            BlobRequest::Pieces(requests) => BlobResponse::Pieces(self.read_chunks(requests).await),
+    /// Reads one chunk for a peer.
+    pub async fn read_chunk(&self, blob: BlobRef, offset: u64) -> BlobResponse {
+        match self.read_chunks(vec![(blob, offset)]).await.pop() {
+            Some(BlobChunk::Data(chunk)) => BlobResponse::Piece(chunk),
+            Some(BlobChunk::Absent) => BlobResponse::Missing,
+            // The wire format has no response for an unknown result, and `Missing` would confirm that the blob is
+            // absent. `Full` stands in, because `request_chunk` treats every other response as unknown.
+            Some(BlobChunk::Unknown) | None => BlobResponse::Full,
         }
     }
 
     /// Fetches a new upload from the node that received it.
-    async fn fetch_upload(&self, caller: MemberId, blob: BlobRef) -> BlobResponse {
-        if blob.bytes > self.max_blob_bytes {
+    pub async fn fetch_upload(&self, caller: MemberId, blob: BlobRef) -> BlobResponse {
+        if blob.bytes > self.limits.max_blob_bytes {
             return BlobResponse::Full;
         }
         let is_stored = self.backend.touch(blob).await.unwrap_or(false);
@@ -198,7 +177,7 @@ impl BlobService {
 
     /// Reads chunks for a peer. Returns none if the backend is unavailable, or if the batch has too many blobs or is
     /// larger in total than one full chunk.
-    async fn read_chunks(&self, requests: Vec<(BlobRef, u64)>) -> Vec<BlobChunk> {
+    pub async fn read_chunks(&self, requests: Vec<(BlobRef, u64)>) -> Vec<BlobChunk> {
         if requests.len() > MAX_BATCH_BLOBS {
             return Vec::new();
         }

@@ -25,7 +25,7 @@ impl BlobService {
 
         // Declare a blob lost only on an up-to-date ledger. A stale one may lack the blob's withdrawal, or a member
         // that has a copy. If this node cannot catch up, it forgets who confirmed having no copy.
-        let members = self.members();
+        let members = self.ledger.members();
         let seems_lost = outcomes.values().any(|outcome| is_absent_on_all(outcome, &members));
         if seems_lost {
             let is_up_to_date = self.catch_up().await;

@@ -39,7 +39,7 @@ impl BlobService {
         self.check_uploadable(blob)?;
 
         let AuthenticatedUser { user: owner, signed, id } = signer;
-        let quota_bytes = self.max_user_bytes;
+        let quota_bytes = self.limits.max_user_bytes;
         let request = LedgerRequest::ReserveUpload { signed, blob, quota_bytes };
         let write = LedgerWriteCommand { caller: CommandCaller::User(owner), id, request };
         // A write that may have waited while this process was suspended is normally rejected, so that it cannot be
@@ -92,11 +92,11 @@ impl BlobService {
 
     fn check_uploadable(&self, blob: BlobRef) -> Result<(), ProblemDetails> {
         self.check_enabled()?;
-        if blob.bytes <= self.max_blob_bytes {
+        if blob.bytes <= self.limits.max_blob_bytes {
             return Ok(());
         }
         let size = format_size(blob.bytes);
-        let limit = format_size(self.max_blob_bytes);
+        let limit = format_size(self.limits.max_blob_bytes);
         Err(ProblemDetails::new(ProblemCode::TooLarge, format!("the file size of {size} exceeds the limit of {limit}")))
     }
 
@@ -106,12 +106,12 @@ impl BlobService {
         &self,
         check: impl Fn(&Ledger) -> Result<(), LedgerError>,
     ) -> Result<Result<(), LedgerError>, ProblemDetails> {
-        let (_, local_result) = self.ledger.raft.read(&check);
+        let (_, local_result) = self.ledger.raft().read(&check);
         if local_result.is_ok() {
             return Ok(Ok(()));
         }
         self.ledger.read_barrier().await?;
-        let (_, current_result) = self.ledger.raft.read(&check);
+        let (_, current_result) = self.ledger.raft().read(&check);
         Ok(current_result)
     }
 }

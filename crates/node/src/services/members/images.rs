@@ -24,7 +24,7 @@ impl MembershipService {
         if_membership: Option<u64>,
     ) -> Result<MembershipChangeResponse, ProblemDetails> {
         // A node never executes its own departure. It redirects the client, and the next node makes the check.
-        let is_own_node = request.node == self.ledger.shared.node();
+        let is_own_node = request.node == self.ledger.shared().node();
         if is_own_node || request.change == MembershipChangeKind::Add {
             return self.change(request, if_membership).await;
         }
@@ -46,7 +46,7 @@ impl MembershipService {
         if let Err(problem) = self.ledger.read_barrier().await {
             return Err(self.quorum_loss_error().unwrap_or(problem));
         }
-        let membership = self.ledger.raft.group().membership();
+        let membership = self.ledger.raft().group().membership();
         check_precondition(if_membership, &membership)?;
 
         let node = request.node;

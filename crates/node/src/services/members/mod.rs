@@ -62,6 +62,7 @@
 //! the secrets of removed nodes, and do not issue certificates before they are needed.
 
 pub mod changes;
+mod forwarding;
 mod images;
 mod moves;
 
@@ -73,7 +74,6 @@ use actix::Addr;
 use image_cloud_base::time;
 use image_cloud_core::election;
 use image_cloud_core::membership::{Membership, MembershipChangeRejectedError, ValidatedMembershipChange};
-use image_cloud_core::pause_detector::MIN_PAUSE;
 use image_cloud_protocol::cluster_version::ClusterVersion;
 use image_cloud_protocol::id::{MemberId, NodeId};
 use image_cloud_protocol::membership::{
@@ -83,10 +83,10 @@ use image_cloud_protocol::membership::{
 use image_cloud_protocol::peer_frame::HandshakeRejection;
 use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_protocol::status::ClusterUpgradeResponse;
-use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use self::changes::{ABSTAIN_WINDOW, ChangeError};
+use self::forwarding::ConditionalChange;
 use super::ledger::LedgerService;
 use crate::actor::node_core::NodeCoreEvent;
 use crate::actor::{GetLastContact, NodeActor};
@@ -96,7 +96,7 @@ use crate::pause;
 use crate::raft::{MembershipError, ProposeError};
 use crate::state::quorum::lost_majority;
 use crate::transport::framing::PeerProtocolError;
-use crate::transport::{DialError, PeerPool, RpcError};
+use crate::transport::{DialError, PeerPool};
 
 /// Timeout for a departing leader's leadership transfer, which usually takes a few milliseconds.
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -104,35 +104,34 @@ const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of successive leaders to which a change is forwarded.
 const MAX_FORWARD_ATTEMPTS: usize = 3;
 
-/// Timeout for a forwarded change, in addition to the learner's catch-up time.
-pub(super) const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
-
 /// The HTTP status for a failed precondition, as in the key-value store.
 const PRECONDITION_FAILED: u16 = 412;
 
 /// Lists and changes the cluster membership. Clones share the same state.
 #[derive(Clone)]
 pub(crate) struct MembershipService {
-    /// The node actor, which tracks each member's last heartbeat.
-    pub node: Addr<NodeActor>,
-    /// Access to Raft and the current leader.
-    pub ledger: LedgerService,
-    /// Connections to the leader and to joining nodes.
-    pub peers: PeerPool,
+    /// Tracks each member's last heartbeat.
+    actor: Addr<NodeActor>,
+    ledger: LedgerService,
+    peers: PeerPool,
     /// Serializes membership changes.
-    pub changing: Arc<Mutex<()>>,
+    changing: Arc<Mutex<()>>,
 }
 
 impl MembershipService {
+    pub(crate) fn new(actor: Addr<NodeActor>, ledger: LedgerService, peers: PeerPool) -> MembershipService {
+        MembershipService { actor, ledger, peers, changing: Arc::default() }
+    }
+
     /// Lists the members known to this node.
     ///
     /// # Errors
     /// Fails if the node is stopping.
     pub async fn list(&self) -> Result<MemberList, ProblemDetails> {
-        let raft = &self.ledger.raft;
+        let raft = self.ledger.raft();
         let ages = self.heartbeat_ages().await?;
         let membership = raft.memberships().borrow().clone();
-        let local_member = self.ledger.shared.member;
+        let local_member = self.ledger.shared().member;
         let view = raft.views().borrow().clone();
         let is_leader = view.leader == Some(local_member.node);
         let log_length = view.last_log.length;
@@ -182,77 +181,19 @@ impl MembershipService {
         // On a follower, this attempt fails with a redirect: an error whose `leader_id` names the leader.
         let mut outcome = self.clone().change_as_leader(change.clone()).await;
         // A departing node stops before it could relay the leader's response, so it redirects the client instead.
-        if change.request.node == self.ledger.shared.node() {
+        if change.request.node == self.ledger.shared().node() {
             return outcome;
         }
         // Follow the redirects. One may lead back to this node, if it has become the leader in the meantime.
         for _ in 0..MAX_FORWARD_ATTEMPTS {
             let Err(ProblemDetails { leader_id: Some(leader), .. }) = outcome else { break };
-            outcome = if leader == self.ledger.shared.node() {
+            outcome = if leader == self.ledger.shared().node() {
                 self.clone().change_as_leader(change.clone()).await
             } else {
                 unless_stale(self.forward_change(leader, &change)).await
             };
         }
         outcome
-    }
-
-    async fn forward_change(
-        &self,
-        leader: NodeId,
-        change: &ConditionalChange,
-    ) -> Result<MembershipChangeResponse, ProblemDetails> {
-        let outcome_unknown = |reason: String| outcome_unknown_error(leader, &reason);
-        let timeout = change.request.catch_up_timeout() + FORWARD_TIMEOUT;
-        let encoded = if change.if_membership.is_none() {
-            serde_json::to_vec(&change.request)
-        } else {
-            serde_json::to_vec(change)
-        };
-        let request_json = encoded.map_err(|error| outcome_unknown(error.to_string()))?;
-        let response_json = self
-            .send_to_leader(leader, request_json, timeout)
-            .await
-            .map_err(|error| outcome_unknown(error.to_string()))?;
-        let response: Result<MembershipChangeResponse, MembershipChangeError> =
-            serde_json::from_slice(&response_json).map_err(|error| outcome_unknown(error.to_string()))?;
-        response.map_err(ProblemDetails::from)
-    }
-
-    /// Sends an encoded change or move to the leader, at most once.
-    ///
-    /// The leader closes a connection that has outlasted a pause, however long ago, when a change arrives on it. An
-    /// empty request, which changes nothing, therefore goes first, so that the real one gets a usable connection.
-    pub(super) async fn send_to_leader(
-        &self,
-        leader: NodeId,
-        request: Vec<u8>,
-        timeout: Duration,
-    ) -> Result<Vec<u8>, RpcError> {
-        let probe = self.peers.forward_membership_change(leader, Vec::new(), MIN_PAUSE).await;
-        if let Err(error @ RpcError::Timeout(_)) = probe {
-            // The leader may be paused, and could not tell that the request has waited here.
-            return Err(error);
-        }
-        self.peers.forward_membership_change(leader, request, timeout).await
-    }
-
-    /// Handles a change forwarded by a peer. The request and response are JSON. The request has no type tag, so each
-    /// format is tried in turn: a member's move, a plain change, and a change with a precondition.
-    pub async fn handle_forwarded_change(self, request: &[u8]) -> Vec<u8> {
-        if let Ok(member_move) = serde_json::from_slice(request) {
-            let outcome = self.record_move(member_move).await;
-            return serde_json::to_vec(&outcome).unwrap_or_default();
-        }
-        let change = match serde_json::from_slice::<MembershipChangeRequest>(request) {
-            Ok(plain_change) => Ok(ConditionalChange { request: plain_change, if_membership: None }),
-            Err(_) => serde_json::from_slice::<ConditionalChange>(request),
-        };
-        let outcome = match change {
-            Ok(change) => self.change_as_leader(change).await,
-            Err(error) => Err(ProblemDetails::new(ProblemCode::BadRequest, error.to_string())),
-        };
-        serde_json::to_vec(&outcome.map_err(MembershipChangeError::from)).unwrap_or_default()
     }
 
     /// Executes a change on the leader. It runs in its own task, so that a client disconnect cannot cancel it midway.
@@ -278,11 +219,11 @@ impl MembershipService {
             return Err(self.quorum_loss_error().unwrap_or(problem));
         }
         let _guard = self.try_lock()?;
-        let membership = self.ledger.raft.group().membership();
+        let membership = self.ledger.raft().group().membership();
         // After a later pause, Raft appends the change only if `membership` is still current.
         reject_if_stale()?;
         check_precondition(if_membership, &membership)?;
-        let raft = &self.ledger.raft;
+        let raft = self.ledger.raft();
         let identify = |node, addresses| async move { self.identify_peer(node, &addresses).await };
         let result = changes::execute(raft.group(), &membership, request, identify, || raft.cluster_time()).await;
         let summary = match result {
@@ -299,9 +240,9 @@ impl MembershipService {
         Ok(MembershipChangeResponse { done: summary, members })
     }
 
-    pub(super) fn log_change(&self, summary: &str) {
-        let term = self.ledger.raft.views().borrow().term;
-        detail!(Info, "node {} term {term}: membership changed: {summary}", self.ledger.shared.node());
+    fn log_change(&self, summary: &str) {
+        let term = self.ledger.raft().views().borrow().term;
+        detail!(Info, "node {} term {term}: membership changed: {summary}", self.ledger.shared().node());
     }
 
     /// Finalizes an upgrade by raising the cluster version.
@@ -316,7 +257,7 @@ impl MembershipService {
         self.ledger.leader_read_barrier().await?;
         // Block membership changes, because a joining node might run an older binary.
         let _guard = self.try_lock()?;
-        match raise_cluster_version(&self.ledger.raft, &self.peers).await {
+        match raise_cluster_version(self.ledger.raft(), &self.peers).await {
             Ok(version) => Ok(ClusterUpgradeResponse { level: version }),
             Err(UpgradeError::NotCommitted(error)) => Err(self.ledger.problem(error)),
             Err(error) => Err(ProblemDetails::new(ProblemCode::Conflict, error.to_string())),
@@ -324,34 +265,34 @@ impl MembershipService {
     }
 
     /// Returns an error if too many members have lost their data to form a quorum, so that no change can ever commit.
-    pub(super) fn quorum_loss_error(&self) -> Option<ProblemDetails> {
-        let lost = lost_majority(&self.peers, &self.ledger.raft, &self.ledger.shared);
+    fn quorum_loss_error(&self) -> Option<ProblemDetails> {
+        let lost = lost_majority(&self.peers, self.ledger.raft(), self.ledger.shared());
         if lost.is_empty() {
             return None;
         }
-        let detail = format_quorum_loss(&lost, self.ledger.shared.node());
+        let detail = format_quorum_loss(&lost, self.ledger.shared().node());
         Some(ProblemDetails::new(ProblemCode::Conflict, detail))
     }
 
     /// Takes the membership lock, or fails if another change is in progress.
-    pub(super) fn try_lock(&self) -> Result<OwnedMutexGuard<()>, ProblemDetails> {
+    fn try_lock(&self) -> Result<OwnedMutexGuard<()>, ProblemDetails> {
         self.changing.clone().try_lock_owned().map_err(|_| MembershipChangeRejectedError::Unfinished.problem())
     }
 
     /// Handshakes with the node at `addresses` to learn its identity.
-    pub(super) async fn identify_peer(
+    async fn identify_peer(
         &self,
         node: NodeId,
         addresses: &MemberAddresses,
     ) -> Result<HandshakeNodeStatus, ProblemDetails> {
-        let local_member = self.ledger.shared.member;
+        let local_member = self.ledger.shared().member;
         // If the addresses are this node's own, it knows the answer without a handshake.
-        if self.ledger.shared.place.has_same_addresses(addresses) {
-            let last_log = self.ledger.raft.views().borrow().last_log;
+        if self.ledger.shared().place.has_same_addresses(addresses) {
+            let last_log = self.ledger.raft().views().borrow().last_log;
             return Ok(HandshakeNodeStatus { member: local_member, place: addresses.clone(), last_log });
         }
-        let timeout = handshake_timeout(&self.ledger.raft);
-        let version = self.ledger.raft.cluster_version().max(ClusterVersion::OLDEST);
+        let timeout = handshake_timeout(self.ledger.raft());
+        let version = self.ledger.raft().cluster_version().max(ClusterVersion::OLDEST);
         let handshake = self.peers.identify(node, addresses.peer.clone(), version, timeout).await;
         handshake.map_err(|error| {
             let detail = describe_failed_handshake(error, local_member, node, addresses);
@@ -362,10 +303,10 @@ impl MembershipService {
     /// Transfers leadership away from this departing leader. Returns the error that redirects the client to the new
     /// leader.
     async fn step_down_and_redirect(&self) -> ProblemDetails {
-        let node_id = self.ledger.shared.node();
-        let mut views = self.ledger.raft.views();
+        let node_id = self.ledger.shared().node();
+        let mut views = self.ledger.raft().views();
         let step_down = election::ElectionInput::GiveUpLead { until: time::now() + ABSTAIN_WINDOW };
-        if self.node.send(NodeCoreEvent::from(step_down)).await.is_err() {
+        if self.actor.send(NodeCoreEvent::from(step_down)).await.is_err() {
             return ProblemDetails::new(ProblemCode::Internal, "the node is stopping");
         }
         let leader_changed = views.wait_for(|view| view.leader.is_some_and(|leader| leader != node_id));
@@ -380,7 +321,7 @@ impl MembershipService {
             );
             return ProblemDetails::new(ProblemCode::Conflict, detail);
         };
-        match self.ledger.raft.group().membership().resolve_member(leader) {
+        match self.ledger.raft().group().membership().resolve_member(leader) {
             Some(member) => self.ledger.redirect_to(member),
             None => self.ledger.problem(ProposeError::NotLeader { leader: None }),
         }
@@ -390,7 +331,7 @@ impl MembershipService {
     async fn heartbeat_ages(&self) -> Result<BTreeMap<MemberId, Duration>, ProblemDetails> {
         let stopping_error =
             |error| ProblemDetails::new(ProblemCode::Internal, format!("the node is stopping: {error}"));
-        self.node.send(GetLastContact).await.map_err(stopping_error)
+        self.actor.send(GetLastContact).await.map_err(stopping_error)
     }
 
     fn problem(&self, error: MembershipError) -> ProblemDetails {
@@ -413,18 +354,8 @@ fn membership_problem(
     }
 }
 
-/// A change with its precondition, as a follower forwards it.
-#[derive(Clone, Serialize, Deserialize)]
-struct ConditionalChange {
-    request: MembershipChangeRequest,
-    /// The [`MemberList::commit`] of the only membership that the change applies to.
-    if_membership: Option<u64>,
-}
-
 /// Runs a step of the current request, unless the request may have waited through a pause.
-pub(super) async fn unless_stale<T>(
-    step: impl Future<Output = Result<T, ProblemDetails>>,
-) -> Result<T, ProblemDetails> {
+async fn unless_stale<T>(step: impl Future<Output = Result<T, ProblemDetails>>) -> Result<T, ProblemDetails> {
     reject_if_stale()?;
     let outcome = step.await;
     if outcome.is_err() {
@@ -445,7 +376,7 @@ fn reject_if_stale() -> Result<(), ProblemDetails> {
 }
 
 /// Rejects a change that is meant for another membership.
-pub(super) fn check_precondition(if_membership: Option<u64>, membership: &Membership) -> Result<(), ProblemDetails> {
+fn check_precondition(if_membership: Option<u64>, membership: &Membership) -> Result<(), ProblemDetails> {
     if if_membership.is_none_or(|commit| commit == membership.log_length) {
         return Ok(());
     }
@@ -454,13 +385,6 @@ pub(super) fn check_precondition(if_membership: Option<u64>, membership: &Member
     let mut problem = ProblemDetails::new(ProblemCode::Conflict, detail);
     problem.status = PRECONDITION_FAILED;
     Err(problem)
-}
-
-fn outcome_unknown_error(leader: NodeId, reason: &str) -> ProblemDetails {
-    let detail = format!(
-        "the outcome of the change on leader node {leader} is unknown ({reason}); hint: check `client members`"
-    );
-    ProblemDetails::new(ProblemCode::OutcomeUnknown, detail)
 }
 
 /// Explains why `local_member` could not identify the joining `node` at `addresses`.
@@ -497,37 +421,6 @@ fn describe_failed_handshake(
     }
 }
 
-/// Wire format of the error for a forwarded change.
-#[derive(Serialize, Deserialize)]
-enum MembershipChangeError {
-    /// Another node is the leader, at URL `base`.
-    Leader {
-        node: NodeId,
-        base: String,
-    },
-    Refused(ProblemDetails),
-}
-
-impl From<ProblemDetails> for MembershipChangeError {
-    fn from(problem: ProblemDetails) -> Self {
-        if let Some(node) = problem.leader_id
-            && let Some(url) = &problem.leader
-        {
-            return MembershipChangeError::Leader { node, base: url.clone() };
-        }
-        MembershipChangeError::Refused(problem)
-    }
-}
-
-impl From<MembershipChangeError> for ProblemDetails {
-    fn from(error: MembershipChangeError) -> Self {
-        match error {
-            MembershipChangeError::Leader { node, base: url } => ProblemDetails::not_leader(node, url),
-            MembershipChangeError::Refused(problem) => problem,
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -546,23 +439,6 @@ mod tests {
     }
 
     #[test]
-    fn redirects_and_rejections_survive_forwarding() {
-        let redirect = ProblemDetails::not_leader(NodeId(3), "http://127.0.0.1:8003".to_owned());
-        for problem in [redirect, MembershipChangeRejectedError::TooMany.problem()] {
-            let json = serde_json::to_string(&MembershipChangeError::from(problem.clone())).unwrap();
-            let received: MembershipChangeError = serde_json::from_str(&json).unwrap();
-            assert_eq!(ProblemDetails::from(received), problem);
-        }
-    }
-
-    #[test]
-    fn forwarded_change_keeps_the_format_of_cluster_version_13() {
-        let released = r#"{"request":{"change":"remove","node":3},"if_membership":7}"#;
-        let change: ConditionalChange = serde_json::from_str(released).unwrap();
-        assert_eq!(serde_json::to_string(&change).unwrap(), released);
-    }
-
-    #[test]
     fn failed_handshake_names_the_joining_node_and_each_of_its_addresses() {
         let bundle =
             " --secrets node-4` (create the bundle with `cloud-node init --out secrets --add 4=192.0.2.4:8004`)";
@@ -574,12 +450,5 @@ mod tests {
             assert!(text.contains(&format!("`cloud-node 4 --listen {host}:8004 --join{ending},")), "{text}");
             assert!(text.ends_with(&format!("its peer address is not {host}:9004")), "{text}");
         }
-    }
-
-    #[test]
-    fn unanswered_change_has_an_unknown_outcome() {
-        let problem = outcome_unknown_error(NodeId(3), "timed out");
-        assert_eq!(problem.code, ProblemCode::OutcomeUnknown);
-        assert!(problem.detail.contains("node 3 is unknown (timed out)"), "{problem:?}");
     }
 }

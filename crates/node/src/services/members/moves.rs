@@ -5,7 +5,8 @@ use image_cloud_protocol::id::MemberId;
 use image_cloud_protocol::membership::MemberAddresses;
 use serde::{Deserialize, Serialize};
 
-use super::{FORWARD_TIMEOUT, MembershipService};
+use super::MembershipService;
+use super::forwarding::FORWARD_TIMEOUT;
 
 /// A member's claim to a new address. Forwarded to the leader as JSON, like a membership change.
 #[derive(Serialize, Deserialize)]
@@ -21,10 +22,10 @@ impl MembershipService {
     /// # Errors
     /// Fails if the membership cannot be changed at the moment.
     pub(crate) async fn report_move(&self, moved: MemberId, to: MemberAddresses) -> Result<bool, String> {
-        let raft = &self.ledger.raft;
+        let raft = self.ledger.raft();
         let report = MemberMove { moved, to };
         let leader = raft.views().borrow().leader.ok_or("there is no coordinator")?;
-        if leader == self.ledger.shared.node() {
+        if leader == self.ledger.shared().node() {
             return self.record_move(report).await;
         }
         let request = serde_json::to_vec(&report).map_err(|error| error.to_string())?;
@@ -40,7 +41,7 @@ impl MembershipService {
     /// computers have swapped addresses.
     pub(super) async fn record_move(&self, report: MemberMove) -> Result<bool, String> {
         let MemberMove { moved: member, to: new_addresses } = report;
-        let group = self.ledger.raft.group();
+        let group = self.ledger.raft().group();
         let Some(old_addresses) = group.membership().places.get(&member).cloned() else { return Ok(false) };
         if old_addresses.has_same_addresses(&new_addresses) {
             return Ok(true);

@@ -76,7 +76,7 @@ impl BucketBackend {
         ledger: LedgerService,
         monitor: Arc<BlobMonitor>,
     ) -> Self {
-        log::info!("node {}: storing images in {}", ledger.shared.node(), bucket.url);
+        log::info!("node {}: storing images in {}", ledger.shared().node(), bucket.url);
         monitor.core.lock().set_lost_retry_delay(scaled(LOST_RETRY_DELAY));
         BucketBackend { bucket, default_directory, disk_guard, ledger, monitor, gc_state: Mutex::default() }
     }
@@ -103,7 +103,7 @@ impl BucketBackend {
 
     /// Checks that the bucket is reachable and belongs to this cluster, claiming it if possible. Caches the result.
     pub(super) async fn claim_now(&self) -> io::Result<()> {
-        let raft = &self.ledger.raft;
+        let raft = self.ledger.raft();
         let cluster = raft.cluster_id().ok_or_else(|| io::Error::other("the node has not joined a cluster"))?;
         let (_, ledger) = raft.ledger();
         let result = self.bucket.claim(cluster, move || ledger.referenced_blobs()).await;
@@ -206,7 +206,7 @@ impl BucketBackend {
                 Ok(RepairOutcome::Stored)
             }
             // `AbsentOn` lists the members that confirm that they have no copy.
-            Ok(None) => Ok(RepairOutcome::AbsentOn(BTreeSet::from([self.ledger.shared.member]))),
+            Ok(None) => Ok(RepairOutcome::AbsentOn(BTreeSet::from([self.ledger.shared().member]))),
             // After an I/O error, this node cannot confirm that it has no copy.
             Err(_) => Ok(RepairOutcome::AbsentOn(BTreeSet::new())),
         }
@@ -224,7 +224,7 @@ impl BucketBackend {
         check: CopyCheck,
         read: impl FnOnce(File) -> io::Result<T> + Send + 'static,
     ) -> io::Result<Option<T>> {
-        let cluster = self.ledger.raft.cluster_id().ok_or(ErrorKind::NotConnected)?;
+        let cluster = self.ledger.raft().cluster_id().ok_or(ErrorKind::NotConnected)?;
         let default_directory = self.default_directory.clone();
         let disk_guard = self.disk_guard.clone();
         spawn_blocking(move || {
@@ -351,7 +351,7 @@ impl BlobBackend for BucketBackend {
 
     /// Only the leader collects.
     fn may_collect(&self) -> bool {
-        self.ledger.raft.is_leader()
+        self.ledger.raft().is_leader()
     }
 
     fn reset_gc_state(&self) {

@@ -151,7 +151,7 @@ impl BucketBackend {
         let announced_until = self.announce_presence().await?;
 
         // A restore keeps no initial member. A cluster that has one is the original, and made that listing itself.
-        let membership = self.ledger.raft.group().membership();
+        let membership = self.ledger.raft().group().membership();
         let is_original = membership.places.values().any(|member| member.since_unix_ms.is_none());
         if is_original {
             return Ok(announced_until);

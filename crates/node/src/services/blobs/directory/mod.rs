@@ -94,7 +94,7 @@ impl DirectoryBackend {
     /// Returns this cluster's directory, claiming or creating it if necessary. The choice is repeated on every use,
     /// because a disk can be mounted or emptied while the node runs.
     async fn claim_or_create_directory(&self) -> Result<BlobDirectory, BlobStoreError> {
-        let Some(cluster) = self.ledger.raft.cluster_id() else {
+        let Some(cluster) = self.ledger.raft().cluster_id() else {
             return Err(self.root.disk_error(io::Error::other("the node has not joined a cluster")));
         };
         let mut directory = self.resolve_or_claim(cluster).await?;
@@ -135,7 +135,7 @@ impl DirectoryBackend {
 
     async fn resolve_or_claim(&self, cluster: ClusterId) -> Result<BlobDirectory, BlobStoreError> {
         let root = self.root.clone();
-        let (_, ledger) = self.ledger.raft.ledger();
+        let (_, ledger) = self.ledger.raft().ledger();
         self.on_mounted_disk(move || BlobDirectory::resolve_or_claim(&root, cluster, || ledger.referenced_blobs()))
             .await
     }
@@ -159,7 +159,7 @@ impl DirectoryBackend {
             return Ok(());
         }
         let survey = self.survey.clone();
-        let node = self.ledger.shared.node();
+        let node = self.ledger.shared().node();
         self.with_directory(move |monitor, directory| survey.lock().check_disk(node, monitor, directory, request)).await
     }
 }
@@ -232,7 +232,7 @@ impl BlobBackend for DirectoryBackend {
     }
 
     fn prepare_repair(&self, blobs: Vec<BlobRef>) -> BackendFuture<'_, (RepairOutcomes, Result<(), BlobStoreError>)> {
-        let member = self.ledger.shared.member;
+        let member = self.ledger.shared().member;
         self.with_directory(move |monitor, directory| {
             let mut outcomes = RepairOutcomes::new();
             for &blob in &blobs {
@@ -256,7 +256,7 @@ impl BlobBackend for DirectoryBackend {
             if !has_scanned {
                 return Ok(None);
             }
-            let node = self.ledger.shared.node();
+            let node = self.ledger.shared().node();
             let cached_timers = self.timers.lock().clone();
             let list = self.with_directory(move |monitor, directory| {
                 // A root that this cluster does not own is *foreign*, and may hold another cluster's blobs. There, only
@@ -285,7 +285,7 @@ impl BlobBackend for DirectoryBackend {
     fn finish_collection(&self, timers: Option<BlobQuarantineTracker>) -> BackendFuture<'_, ()> {
         Box::pin(async move {
             let Some(timers) = timers else { return Ok(()) };
-            let node = self.ledger.shared.node();
+            let node = self.ledger.shared().node();
             let previous = self.timers.lock().replace(timers.clone());
             if previous.unwrap_or_default() == timers {
                 return Ok(());

@@ -6,16 +6,29 @@
 //!
 //! A *read barrier* waits until this node's ledger has caught up with the leader's.
 
+use std::sync::Arc;
+
 use image_cloud_protocol::id::{RequestId, UserId};
 use image_cloud_protocol::invitation::{SECRET_BYTES, encode_secret};
-use image_cloud_protocol::ledger::{CommandCaller, LedgerError};
+use image_cloud_protocol::ledger::LedgerError;
 use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_protocol::user::{InvitationId, UnixMillis, UserAccountCommand};
 
-use super::NO_SIGNATURE;
-use crate::services::rights::RightsService;
+use super::ledger::LedgerService;
+use crate::jobs::WorkerContext;
 
-impl RightsService {
+/// Clones share the same state.
+#[derive(Clone)]
+pub(crate) struct InvitationService {
+    ledger: LedgerService,
+    worker_context: Arc<WorkerContext>,
+}
+
+impl InvitationService {
+    pub fn new(ledger: LedgerService, worker_context: Arc<WorkerContext>) -> InvitationService {
+        InvitationService { ledger, worker_context }
+    }
+
     /// Creates an invitation that is valid for `lifetime_ms` milliseconds, optionally restricted to `name`. Returns its
     /// secret and expiry time. Until the invitation expires, every node returns the same one for the same `id`.
     ///
@@ -28,7 +41,7 @@ impl RightsService {
         name: Option<&str>,
     ) -> Result<([u8; SECRET_BYTES], UnixMillis), ProblemDetails> {
         if let Some(name) = name {
-            self.read_barrier().await?;
+            self.ledger.read_barrier().await?;
             if self.is_name_taken(name) {
                 return Err(LedgerError::NameTaken.problem(id));
             }
@@ -37,16 +50,16 @@ impl RightsService {
         // The ledger stores a receipt like an invitation, so both have the same ID type and the same lookup.
         let receipt = InvitationId(blake3::derive_key("image-cloud 2026 invitation receipt v1", &id.0));
         let cluster_key = self.worker_context.keys.current();
-        self.read_barrier().await?;
-        let requested_expiry = UnixMillis(self.date().0.saturating_add(lifetime_ms));
+        self.ledger.read_barrier().await?;
+        let requested_expiry = UnixMillis(self.ledger.raft().cluster_time().0.saturating_add(lifetime_ms));
         let secret_expiring_at = |until| invitation_secret(cluster_key.secret_bytes(), id, until, lifetime_ms, name);
         let is_first_request = self.invitation_expiry(receipt).is_none();
         if is_first_request {
             let secret = secret_expiring_at(requested_expiry);
             let invitation = invitation_id(&encode_secret(&secret), name);
             let command = UserAccountCommand::InviteOnce { invitation, receipt, until: requested_expiry };
-            self.submit_user_command(CommandCaller::Administrator, id, NO_SIGNATURE, command).await?;
-            self.read_barrier().await?;
+            self.ledger.commit_as_administrator(id, command).await?;
+            self.ledger.read_barrier().await?;
         }
 
         let Some(recorded_expiry) = self.invitation_expiry(receipt) else {
@@ -64,13 +77,13 @@ impl RightsService {
     /// Whether the name belongs to a user. During a key reset it counts as free, so that its user can register again.
     fn is_name_taken(&self, name: &str) -> bool {
         let (_, is_taken) =
-            self.ledger.raft.read(|ledger| ledger.user_named(name).is_some() && !ledger.is_key_reset_allowed(name));
+            self.ledger.raft().read(|ledger| ledger.user_named(name).is_some() && !ledger.is_key_reset_allowed(name));
         is_taken
     }
 
     /// Returns the expiry time of an unused invitation or of a receipt, unless it has passed.
     fn invitation_expiry(&self, invitation: InvitationId) -> Option<UnixMillis> {
-        let (_, expiry) = self.ledger.raft.read(|ledger| ledger.invitation_expiry(invitation));
+        let (_, expiry) = self.ledger.raft().read(|ledger| ledger.invitation_expiry(invitation));
         expiry
     }
 
@@ -94,7 +107,7 @@ impl RightsService {
 
     /// Returns the invitation with which `user` may register as `name`. It is looked up before the registration is
     /// proposed, so that guessing secrets cannot create log entries.
-    pub(super) async fn resolve_invitation(
+    pub(super) async fn resolve(
         &self,
         secret: &str,
         name: &str,
@@ -104,7 +117,7 @@ impl RightsService {
         // The secret does not show whether the invitation is restricted to a name, so try both possible IDs.
         let named = invitation_id(secret, Some(name));
         let unnamed = invitation_id(secret, None);
-        let is_registered = self.user(user).is_some();
+        let is_registered = self.ledger.user(user).is_some();
         if let Some(invitation) = self.first_valid_invitation([named, unnamed]) {
             return Ok(invitation);
         }
@@ -114,12 +127,13 @@ impl RightsService {
         }
 
         // The invitation may be so new that this node has not applied it yet.
-        self.read_barrier().await?;
+        self.ledger.read_barrier().await?;
         self.first_valid_invitation([named, unnamed]).ok_or_else(|| LedgerError::NotInvited.problem(id))
     }
 
     fn first_valid_invitation(&self, candidates: [InvitationId; 2]) -> Option<InvitationId> {
-        let (_, invitation) = self.ledger.raft.read(|ledger| candidates.into_iter().find(|id| ledger.is_invited(*id)));
+        let (_, invitation) =
+            self.ledger.raft().read(|ledger| candidates.into_iter().find(|id| ledger.is_invited(*id)));
         invitation
     }
 }

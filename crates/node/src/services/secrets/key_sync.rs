@@ -3,10 +3,9 @@
 //!
 //! A key ring holds the current key, the old keys that still decrypt images, and the IDs of retired keys. From
 //! [`ClusterVersion::SECRET_SYNC`], the node also follows its peers' retirements.
-//!
-//! The requests are [`BlobRequest`] variants in the released wire format, so the loop runs on [`BlobService`].
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -23,10 +22,13 @@ use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_protocol::secret_sync::RetirementCounts;
 use image_cloud_protocol::status::{NodeHealthWarning, ResourceWarningKind};
 use image_cloud_protocol::time::MonotonicTime;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
-use super::BlobService;
-use crate::services::secrets::SharedKeys;
+use super::cluster_keys::{ClusterKeyStore, SharedKeys};
+use crate::services::ledger::LedgerService;
+use crate::transport::PeerPool;
 
 const KEY_POLL_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -39,17 +41,14 @@ const KEY_RETRY_AFTER_MS: u64 = 250;
 /// How long a warning lasts unless it is confirmed again: two polls, each of which one timed-out request may delay.
 const KEY_WARNING_TTL: Duration = KEY_POLL_INTERVAL.saturating_add(KEY_REQUEST_TIMEOUT).saturating_mul(2);
 
-/// The latest warning for each peer and kind of evidence.
-pub(super) type KeyWarnings = BTreeMap<(NodeId, Evidence), KeyWarning>;
-
-pub(super) struct KeyWarning {
+struct KeyWarning {
     confirmed_at: MonotonicTime,
     warning: NodeHealthWarning,
 }
 
 /// How this node learned that a key is missing.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Evidence {
+enum Evidence {
     /// The peer's request shows that one of the two nodes lacks the other's current key.
     Request,
     /// The peer's ring has changes that this node cannot store.
@@ -65,39 +64,48 @@ enum KeySearch {
     Inconclusive,
 }
 
-impl BlobService {
+/// Keeps this node's cluster keys in step with the other members'.
+pub(crate) struct KeySync {
+    ledger: LedgerService,
+    peers: PeerPool,
+    keys: Arc<ClusterKeyStore>,
+    /// The latest warning for each peer and kind of evidence.
+    key_warnings: Mutex<BTreeMap<(NodeId, Evidence), KeyWarning>>,
+    /// Lets one request at a time ask the peers for a key, so that made-up key IDs cannot flood them.
+    key_fetch_permit: Semaphore,
+}
+
+impl KeySync {
+    pub fn new(ledger: LedgerService, peers: PeerPool, keys: ClusterKeyStore) -> KeySync {
+        KeySync {
+            ledger,
+            peers,
+            keys: Arc::new(keys),
+            key_warnings: Mutex::default(),
+            key_fetch_permit: Semaphore::new(1),
+        }
+    }
+
     /// Polls the peers for changes to the keys, e.g. after `cloud-node key rotate` on another machine.
-    pub async fn run_key_sync_loop(&self) {
+    pub async fn run(self: Arc<Self>) {
         tokio::join!(self.start_following_retirements(), self.poll_keys());
     }
 
     async fn start_following_retirements(&self) {
-        self.wait_for_secret_sync().await;
-        let keys = self.secrets.keys.clone();
+        self.ledger.wait_for_version(ClusterVersion::SECRET_SYNC).await;
+        let keys = self.keys.clone();
         let _ = spawn_blocking(move || keys.start_following()).await;
-    }
-
-    /// Resolves once the cluster version lets members follow each other's admin token and key retirements.
-    pub(super) async fn wait_for_secret_sync(&self) {
-        let raft = &self.ledger.raft;
-        let mut raft_updates = raft.views();
-        while raft.cluster_version() < ClusterVersion::SECRET_SYNC {
-            let has_raft_stopped = raft_updates.changed().await.is_err();
-            if has_raft_stopped {
-                std::future::pending::<()>().await;
-            }
-        }
     }
 
     async fn poll_keys(&self) {
         // A node that restarts may have missed a retirement, so only a new node waits.
-        if !self.secrets.keys.is_following() {
+        if !self.keys.is_following() {
             sleep(KEY_POLL_INTERVAL).await;
         }
         loop {
-            let keys = self.secrets.keys.clone();
+            let keys = self.keys.clone();
             let _ = spawn_blocking(move || keys.refresh()).await;
-            for peer in self.other_voters() {
+            for peer in self.ledger.other_voters() {
                 self.merge_keys_of(peer).await;
             }
             sleep(KEY_POLL_INTERVAL).await;
@@ -111,13 +119,11 @@ impl BlobService {
     /// Returns a retryable error if another voter may have the key.
     pub(crate) async fn fetch_missing_key(&self, has_key: impl Fn(&KeyRing) -> bool) -> Result<(), ProblemDetails> {
         let fetch = async {
-            // Anyone can send requests with made-up key IDs. To keep them from flooding the peers, only one request at
-            // a time may ask.
             let _permit = self.key_fetch_permit.acquire().await;
             let mut merges: FuturesUnordered<_> =
-                self.other_voters().into_iter().map(|peer| self.merge_keys_of(peer)).collect();
+                self.ledger.other_voters().into_iter().map(|peer| self.merge_keys_of(peer)).collect();
             let mut has_failed_merge = false;
-            while !has_key(&self.secrets.keys.cache.ring()) {
+            while !has_key(&self.keys.cache.ring()) {
                 let Some(has_merged) = merges.next().await else {
                     // No voter is left to ask.
                     return if has_failed_merge { KeySearch::Inconclusive } else { KeySearch::AbsentEverywhere };
@@ -136,7 +142,7 @@ impl BlobService {
         let detail = format!(
             "node {} lacks the cluster key for this image, and cannot fetch the keys of every other node; hint: retry, \
              and run `client status` if the error persists",
-            self.ledger.shared.node()
+            self.ledger.shared().node()
         );
         // Released clients already respond to `NoClusterId` by waiting for the node, so that code is reused here.
         Err(ProblemDetails::new(ProblemCode::NoClusterId, detail).retry_after(KEY_RETRY_AFTER_MS))
@@ -145,12 +151,12 @@ impl BlobService {
     /// Fetches and merges the peer's ring. Returns whether this node now has all keys that the peer shares.
     async fn merge_keys_of(&self, member: MemberId) -> bool {
         // `current` may read the key files, so it runs on a blocking thread.
-        let keys = self.secrets.keys.clone();
+        let keys = self.keys.clone();
         let Ok(key_before_merge) = spawn_blocking(move || keys.cache.current().id()).await else { return false };
         let Some(peer_keys) = self.request_keys(member, key_before_merge).await else { return false };
-        let keys = self.secrets.keys.clone();
+        let keys = self.keys.clone();
         let Ok(adopted) = spawn_blocking(move || keys.adopt(&peer_keys)).await else { return false };
-        let node = self.ledger.shared.node();
+        let node = self.ledger.shared().node();
         let peer = member.node;
         let key_after_merge = match adopted {
             Ok(key) => key,
@@ -170,13 +176,13 @@ impl BlobService {
             self.key_warnings.lock().clear();
             let text =
                 format!("node {node} had an outdated cluster key and fetched key {key_after_merge} from node {peer}");
-            self.ledger.shared.record(log::Level::Warn, NodeEventKind::Alarm { text });
+            self.ledger.shared().record(log::Level::Warn, NodeEventKind::Alarm { text });
         }
         true
     }
 
     async fn request_keys(&self, member: MemberId, current: KeyId) -> Option<SharedKeys> {
-        let request = if self.secrets.keys.is_following() {
+        let request = if self.keys.is_following() {
             BlobRequest::KeysAndRetirements { current }
         } else {
             BlobRequest::Keys { current }
@@ -214,9 +220,14 @@ impl BlobService {
     }
 
     /// Returns the keys for a member whose current key is `peer_key`, unless they are unreadable.
-    pub(super) async fn share_keys(&self, peer: NodeId, peer_key: KeyId) -> Option<SharedKeys> {
-        let keys = self.secrets.keys.clone();
-        let node = self.ledger.shared.node();
+    pub async fn share_keys(&self, caller: MemberId, peer_key: KeyId) -> Option<SharedKeys> {
+        // A non-member must never receive a new secret, even if its certificate is valid.
+        if !self.ledger.members().contains(&caller) {
+            return None;
+        }
+        let peer = caller.node;
+        let keys = self.keys.clone();
+        let node = self.ledger.shared().node();
         let comparison = spawn_blocking(move || {
             let shared_keys = keys.export()?;
             let ring = read_cluster_keys(&keys.cache.directory().join(CLUSTER_KEY_FILE))?;
