@@ -71,7 +71,7 @@ pub struct InboxTable {
     presence_by_expiry: OrdSet<(UnixMillis, UserId)>,
     /// The offers' blobs. Serialized separately at the end of a snapshot, if the cluster version supports them.
     #[serde(skip_serializing)]
-    offer_blobs: OfferBlobTable,
+    pub(super) offer_blobs: OfferBlobTable,
 }
 
 /// The items that share one limit on how many can be open.
@@ -498,11 +498,6 @@ impl InboxTable {
     /// The blobs referenced by open offers.
     pub fn offer_blobs(&self) -> &OfferBlobTable {
         &self.offer_blobs
-    }
-
-    /// Attaches the offer blobs, which a snapshot stores separately.
-    pub fn with_offer_blobs(self, blobs: OfferBlobTable) -> InboxTable {
-        InboxTable { offer_blobs: blobs, ..self }
     }
 
     /// Approximate size of the table, in bytes.

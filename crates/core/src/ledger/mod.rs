@@ -26,7 +26,6 @@ mod inbox;
 #[cfg(test)]
 mod inbox_tests;
 mod kv;
-mod later_tables;
 mod leader_clock;
 mod majority_clock;
 mod owners;
@@ -36,6 +35,7 @@ mod queries;
 #[cfg(test)]
 mod rights_tests;
 mod share_links;
+mod snapshot;
 mod snapshot_serde;
 #[cfg(test)]
 mod tests;
@@ -59,6 +59,7 @@ pub use self::leader_clock::{IDLE_TICK_INTERVAL_MS, LeaderClock};
 pub use self::majority_clock::MajorityClock;
 pub use self::owners::OwnerTable;
 pub use self::share_links::{ShareLinkRecord, ShareLinkTable};
+pub use self::snapshot::Snapshot;
 pub use self::tombstones::ImageTombstoneTable;
 pub use self::uploads::UploadTable;
 pub use self::users::UserKeyResetTable;
@@ -103,26 +104,24 @@ pub struct Ledger {
     command_results: DedupTable,
     users: UserTable,
     images: ImageTable,
-    /// The inbox table. Serialized separately at the end of a snapshot; snapshots that predate the inbox omit it.
+    // The remaining fields came with later releases. `snapshot.rs` stores them after the others.
     #[serde(skip)]
     inbox: InboxTable,
-    /// The share link table. Also serialized separately.
     #[serde(skip)]
     share_links: ShareLinkTable,
-    /// The blobs that the nodes should delete promptly. Serialized separately, from cluster version 9.
+    /// The blobs that are no longer shared, and that the nodes should delete promptly.
     #[serde(skip)]
     withdrawals: WithdrawnBlobTable,
-    /// The recent uploads, which count against their owners. Serialized separately, from cluster version 9.
+    /// The recent uploads, which count against their owners.
     #[serde(skip)]
     uploads: UploadTable,
-    /// The results of the latest key-value writes, which outlast those in `dedup`. Empty before cluster version 13,
-    /// and serialized separately from then on.
+    /// The results of the latest key-value writes, which outlast those in `dedup`. Empty before cluster version 13.
     #[serde(skip)]
     write_history: WriteHistory,
-    /// Each owner's fence and record. Serialized separately, from cluster version 14.
+    /// Each owner's fence and record.
     #[serde(skip)]
     owners: OwnerTable,
-    /// The cluster version, which selects the rules. Serialized separately.
+    /// The cluster version, which selects the rules.
     #[serde(skip)]
     version: ClusterVersion,
 }

@@ -5,14 +5,35 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use image_cloud_protocol::cluster_version::ClusterVersion;
 use image_cloud_protocol::id::{ImageId, UserId};
 use image_cloud_protocol::ledger::{KvChange, LedgerCommandResult, LedgerError, LedgerWriteCommand, VersionedKeyValue};
 use image_cloud_protocol::rights::{ImageAuditEntry, ImageRightsRecord, UnwrappedAccessTerms};
 use image_cloud_protocol::user::{InvitationId, UnixMillis, User};
 
-use super::{KvPage, Ledger, ShareLinkRecord};
+use super::{InboxTable, KvPage, Ledger, OwnerTable, ShareLinkRecord, ShareLinkTable, WithdrawnBlobTable};
 
 impl Ledger {
+    pub fn cluster_version(&self) -> ClusterVersion {
+        self.version
+    }
+
+    pub fn inbox(&self) -> &InboxTable {
+        &self.inbox
+    }
+
+    pub fn links(&self) -> &ShareLinkTable {
+        &self.share_links
+    }
+
+    pub fn withdrawals(&self) -> &WithdrawnBlobTable {
+        &self.withdrawals
+    }
+
+    pub fn owners(&self) -> &OwnerTable {
+        &self.owners
+    }
+
     /// Returns the entry for `key`, unless it is missing or expired.
     pub fn get(&self, key: &[u8]) -> Option<VersionedKeyValue> {
         self.kv.get(key, self.time)

@@ -1,17 +1,10 @@
 //! The pure replicated state, which is identical on every node that has applied the same entries.
-//!
-//! This file also defines the snapshot formats. The encoding of a [`Ledger`] covers only its original tables. Tables
-//! that later cluster versions added are encoded after it, and are attached to the ledger again after decoding.
 
 use std::collections::{BTreeSet, VecDeque};
 
 use image_cloud_base::config::max_supported_version;
-use image_cloud_core::ledger::{
-    ImageTombstoneTable, InboxTable, Ledger, OfferBlobTable, OwnerTable, ShareLinkTable, UploadTable,
-    UserKeyResetTable, WithdrawnBlobTable, WriteHistory,
-};
+use image_cloud_core::ledger::{Ledger, Snapshot};
 use image_cloud_protocol::cluster_version::ClusterVersion;
-use image_cloud_protocol::codec;
 use image_cloud_protocol::codec::CodecError;
 use image_cloud_protocol::election::ElectionResult;
 use image_cloud_protocol::id::{ClusterId, MemberId};
@@ -37,79 +30,20 @@ pub struct ReplicatedState {
     removed: VecDeque<MemberId>,
 }
 
-/// The snapshot format that predates the inbox. Current snapshots start with the same fields.
-type SnapshotFormatPreInbox = (Option<ClusterId>, VecDeque<ElectionResult>, Ledger, VecDeque<MemberId>);
-
-// The snapshot formats by cluster version. Each contains the previous one.
-
-/// The format of [`ClusterVersion::UNVERSIONED`].
-type SnapshotV7 = (SnapshotFormatPreInbox, InboxTable);
-/// The first field is [`VERSIONED_SNAPSHOT_TAG`].
-type SnapshotV8 = (u8, ClusterVersion, SnapshotV7, OfferBlobTable, ShareLinkTable, UserKeyResetTable);
-type TablesV9 = (WithdrawnBlobTable, UploadTable, ImageTombstoneTable);
-/// The format since [`ClusterVersion::WITHDRAWALS`], which equals [`ClusterVersion::IMAGE_TOMBSTONES`].
-type SnapshotV9 = (SnapshotV8, TablesV9);
-/// The format since [`ClusterVersion::WRITE_HISTORY`].
-type SnapshotV13 = (SnapshotV9, WriteHistory);
-/// The format since [`ClusterVersion::OWNER_TABLE`].
-type SnapshotV14 = (SnapshotV13, OwnerTable);
-
-/// First byte of a snapshot that records its cluster version in the next field. Version 7 snapshots have no such tag:
-/// they start with 0 or 1, the `Option` tag of the cluster ID.
-const VERSIONED_SNAPSHOT_TAG: u8 = 2;
-
-/// Encodes the state in the format of the cluster version rather than this binary's newest format, so that nodes on
-/// different releases produce identical snapshots and hashes.
 impl Serialize for ReplicatedState {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let ReplicatedState { cluster_id, elections, ledger, removed } = self;
-        let version = ledger.cluster_version();
-        let pre_inbox = (cluster_id, elections, ledger, removed);
-        let v7 = (pre_inbox, ledger.inbox());
-        if version == ClusterVersion::UNVERSIONED {
-            return v7.serialize(serializer);
-        }
-        let v8 = (VERSIONED_SNAPSHOT_TAG, version, v7, ledger.inbox().offer_blobs(), ledger.links(), ledger.resets());
-        if version < ClusterVersion::WITHDRAWALS {
-            return v8.serialize(serializer);
-        }
-        let v9 = (v8, (ledger.withdrawals(), ledger.uploads(), ledger.tombstones()));
-        if version < ClusterVersion::WRITE_HISTORY {
-            return v9.serialize(serializer);
-        }
-        let v13 = (v9, ledger.write_history());
-        if version < ClusterVersion::OWNER_TABLE {
-            return v13.serialize(serializer);
-        }
-        let v14 = (v13, ledger.owners());
-        v14.serialize(serializer)
+        let ReplicatedState { cluster_id, elections, ledger, removed } = self.clone();
+        Snapshot { cluster_id, elections, ledger, removed }.encode(serializer)
     }
 }
 
 impl ReplicatedState {
-    /// Decodes a snapshot of any supported format, including the one that predates the inbox.
+    /// Decodes a snapshot of any supported format.
     ///
     /// # Errors
     /// Fails if the bytes are malformed or were written at a cluster version that this binary does not support.
     pub fn from_snapshot(bytes: &[u8]) -> Result<ReplicatedState, CodecError> {
-        // Each format contains the previous one.
-        let (v13, owners) = decode_any_version(bytes)?;
-        let (v9, write_history) = v13;
-        let (v8, (withdrawals, uploads, tombstones)) = v9;
-        let (_tag, version, v7, offer_blobs, share_links, resets) = v8;
-        let (pre_inbox, inbox) = v7;
-        let (cluster_id, elections, ledger, removed) = pre_inbox;
-
-        let ledger = ledger
-            .with_inbox(inbox.with_offer_blobs(offer_blobs))
-            .with_links(share_links)
-            .with_resets(resets)
-            .with_withdrawals(withdrawals)
-            .with_uploads(uploads)
-            .with_tombstones(tombstones)
-            .with_write_history(write_history)
-            .with_owners(owners)
-            .with_cluster_version(version);
+        let Snapshot { cluster_id, elections, ledger, removed } = Snapshot::decode(bytes, max_supported_version())?;
         Ok(ReplicatedState { cluster_id, elections, ledger, removed })
     }
 
@@ -193,76 +127,6 @@ impl ReplicatedState {
     }
 }
 
-/// Decodes a snapshot into the newest format. The tables that its version lacks are empty.
-fn decode_any_version(bytes: &[u8]) -> Result<SnapshotV14, CodecError> {
-    let version = match *bytes {
-        [VERSIONED_SNAPSHOT_TAG, version_byte, ..] => ClusterVersion(version_byte.into()),
-        _ => ClusterVersion::UNVERSIONED,
-    };
-    // Check the version first, because the rest of a newer snapshot has an unknown format.
-    if version > max_supported_version() {
-        return Err(CodecError::Malformed(format!("the snapshot requires {version}")));
-    }
-    if version >= ClusterVersion::OWNER_TABLE {
-        return codec::decode_snapshot(bytes);
-    }
-    Ok((decode_up_to_v13(bytes, version)?, OwnerTable::default()))
-}
-
-fn decode_up_to_v13(bytes: &[u8], version: ClusterVersion) -> Result<SnapshotV13, CodecError> {
-    if version >= ClusterVersion::WRITE_HISTORY {
-        return codec::decode_snapshot(bytes);
-    }
-    let v9 = if version >= ClusterVersion::WITHDRAWALS {
-        decode_v9(bytes)?
-    } else if version == ClusterVersion::UNVERSIONED {
-        (decode_unversioned(bytes)?, TablesV9::default())
-    } else {
-        (codec::decode_snapshot(bytes)?, TablesV9::default())
-    };
-    Ok((v9, WriteHistory::default()))
-}
-
-/// Decodes a version 7 snapshot, which may end before the inbox.
-fn decode_unversioned(bytes: &[u8]) -> Result<SnapshotV8, CodecError> {
-    let v7 = match codec::decode_snapshot::<SnapshotV7>(bytes) {
-        Ok(v7) => v7,
-        Err(v7_error) => {
-            let Ok(pre_inbox) = codec::decode_snapshot::<SnapshotFormatPreInbox>(bytes) else { return Err(v7_error) };
-            (pre_inbox, InboxTable::default())
-        }
-    };
-    Ok((
-        VERSIONED_SNAPSHOT_TAG,
-        ClusterVersion::UNVERSIONED,
-        v7,
-        OfferBlobTable::default(),
-        ShareLinkTable::default(),
-        UserKeyResetTable::default(),
-    ))
-}
-
-/// Decodes a version 9 snapshot, which may end after the withdrawals.
-fn decode_v9(bytes: &[u8]) -> Result<SnapshotV9, CodecError> {
-    let v9_error = match codec::decode_snapshot(bytes) {
-        Ok(v9) => return Ok(v9),
-        Err(error) => error,
-    };
-    let Ok((v8, withdrawals)) = codec::decode_snapshot::<(SnapshotV8, WithdrawnBlobTable)>(bytes) else {
-        return Err(v9_error);
-    };
-
-    // This shorter format lacks the tombstone table, which records the removed images. Its initial value is not the
-    // default, but depends on the latest entry's timestamp. `Ledger::upgrade` computes it, so run that on a copy.
-    let (_tag, _version, v7, ..) = &v8;
-    let (pre_inbox, _inbox) = v7;
-    let (_cluster_id, _elections, ledger, _removed) = pre_inbox;
-    let mut upgraded = ledger.clone();
-    upgraded.upgrade(ClusterVersion::IMAGE_TOMBSTONES);
-    let tables = (withdrawals, UploadTable::default(), upgraded.tombstones().clone());
-    Ok((v8, tables))
-}
-
 /// Computes the BLAKE3-256 hash of the sorted members, each encoded as a big-endian node ID (2 bytes) and incarnation
 /// (8 bytes).
 fn derive_cluster_id(members: &BTreeSet<MemberId>) -> ClusterId {
@@ -276,6 +140,8 @@ fn derive_cluster_id(members: &BTreeSet<MemberId>) -> ClusterId {
 
 #[cfg(test)]
 mod tests {
+    use image_cloud_core::ledger::{ImageTombstoneTable, UploadTable};
+    use image_cloud_protocol::codec;
     use image_cloud_protocol::election::ElectionCause;
     use image_cloud_protocol::id::{Incarnation, NodeId, Term};
     use image_cloud_protocol::ledger::LedgerTime;
@@ -340,19 +206,19 @@ mod tests {
         set_version(&mut state, 8);
         set_version(&mut state, 7);
         assert_eq!(state.cluster_version(), ClusterVersion(8));
-        let newer_snapshot = [VERSIONED_SNAPSHOT_TAG, 99, 0, 0];
+        let newer_snapshot = [2, 99, 0, 0];
         assert!(
             ReplicatedState::from_snapshot(&newer_snapshot).unwrap_err().to_string().contains("protocol version 99")
         );
         let snapshot = codec::encode_snapshot(&state).unwrap();
         assert_eq!(ReplicatedState::from_snapshot(&snapshot).unwrap(), state);
-        assert_eq!(snapshot[..2], [VERSIONED_SNAPSHOT_TAG, 8]);
+        assert_eq!(snapshot[..2], [2, 8]);
         let tick = RaftCommand::Ledger { stamp: LedgerTime(5), date: UnixMillis(5), writes: Vec::new().into() };
         state.apply(2, tick, &mut Vec::new());
         set_version(&mut state, 9);
         assert_eq!(state.ledger().expiry_floor(), UnixMillis(5));
         let snapshot = codec::encode_snapshot(&state).unwrap();
-        let last_tables = codec::encode(&(state.ledger().uploads(), state.ledger().tombstones())).unwrap();
+        let last_tables = codec::encode(&(UploadTable::default(), ImageTombstoneTable::default())).unwrap();
         assert_eq!(ReplicatedState::from_snapshot(&snapshot[..snapshot.len() - last_tables.len()]).unwrap(), state);
         assert_eq!(ReplicatedState::from_snapshot(&codec::encode_snapshot(&state).unwrap()).unwrap(), state);
     }

@@ -26,7 +26,7 @@ fn increments(id: u8, by: i64, count: usize) -> LedgerWriteCommand {
 }
 
 fn new_ledger() -> Ledger {
-    Ledger::default().with_cluster_version(ClusterVersion::WRITE_HISTORY)
+    Ledger { version: ClusterVersion::WRITE_HISTORY, ..Ledger::default() }
 }
 
 fn wait(ledger: &mut Ledger, milliseconds: u64) {
@@ -34,12 +34,12 @@ fn wait(ledger: &mut Ledger, milliseconds: u64) {
 }
 
 fn snapshot(ledger: &Ledger) -> Vec<u8> {
-    codec::encode_snapshot(&(ledger, ledger.write_history())).unwrap()
+    codec::encode_snapshot(&(ledger, &ledger.write_history)).unwrap()
 }
 
 fn restore(snapshot: &[u8]) -> Ledger {
     let (ledger, history): (Ledger, WriteHistory) = codec::decode_snapshot(snapshot).unwrap();
-    ledger.with_write_history(history).with_cluster_version(ClusterVersion::WRITE_HISTORY)
+    Ledger { write_history: history, version: ClusterVersion::WRITE_HISTORY, ..ledger }
 }
 
 struct AppliedWrite {
@@ -177,7 +177,7 @@ fn large_results_shorten_the_history() {
     for id in 0..100 {
         ledger.apply(1, &increments(id, 1, 64));
     }
-    let bytes = codec::encode(ledger.write_history()).unwrap().len();
+    let bytes = codec::encode(&ledger.write_history).unwrap().len();
     let budget = MIN_WRITES * RESULT_BUDGET_BYTES;
     assert!((budget..2 * budget).contains(&bytes), "the history has {bytes} bytes");
 }
