@@ -67,7 +67,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "demo",
         &[
-            "bounded_series console format static_text",
+            "bounded_series console format",
             "cluster",
             "load",
             "record",

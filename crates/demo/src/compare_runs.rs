@@ -157,16 +157,16 @@ mod tests {
             (report.metrics.success_rate, report.totals.requests) = (rate, 1000);
             report.metrics.latency_ms.as_mut().unwrap().p50 = p50;
         }
-        let text = compare_single(RunReport::from(&before), RunReport::from(&after));
+        let text = compare_single(before.clone().with_derived_conditions(), after.clone().with_derived_conditions());
         assert!(text.contains("+1.00 pt   inconclusive (±2.75 pt)"), "{text}");
         assert!(text.contains("+3.9%"), "{text}");
     }
 
     #[test]
     fn run_that_is_compared_with_itself_says_so() {
-        let run = RunReport::from(&sample_report());
+        let run = sample_report().with_derived_conditions();
         let mut other = run.clone();
-        other.base.run.id = "other".to_owned();
+        other.run.id = "other".to_owned();
         assert!(compare_single(run.clone(), run.clone()).contains("the same run"));
         assert!(!compare_single(run, other).contains("the same run"));
     }
@@ -174,14 +174,14 @@ mod tests {
     #[test]
     fn default_directory_names_fit_the_line() {
         let names = ["20261121-031446-7f3a", "20261121-031502-09bc"];
-        let sides = names.map(|name| Side::single(name.to_owned(), RunReport::from(&sample_report())));
+        let sides = names.map(|name| Side::single(name.to_owned(), sample_report().with_derived_conditions()));
         let text = Comparison::of(sides.each_ref()).to_text();
         assert!(text.lines().all(|line| line.chars().count() <= LINE_WIDTH), "{text}");
     }
 
     /// Compares three repeats with three others. `change` gets each report, with the index of its side and its repeat.
     fn compare_repeats(change: impl Fn(&mut RunReport, usize, usize)) -> String {
-        let sample = RunReport::from(&sample_report());
+        let sample = sample_report().with_derived_conditions();
         let [before, after] = [0, 1].map(|side| {
             let mut runs = vec![sample.clone(); 3];
             for (repeat, run) in runs.iter_mut().enumerate() {
@@ -196,9 +196,9 @@ mod tests {
     #[test]
     fn repeats_show_median_shares_and_count_a_transfer_once() {
         let text = compare_repeats(|run, side, repeat| {
-            run.base.totals.successful = 100;
-            run.base.nodes[0].answers = [[33, 34, 38], [0, 0, 0]][side][repeat];
-            let elections = &mut run.base.elections;
+            run.totals.successful = 100;
+            run.nodes[0].answers = [[33, 34, 38], [0, 0, 0]][side][repeat];
+            let elections = &mut run.elections;
             elections.truncate(2);
             elections[0].result.coordinator.node = NodeId(1);
             elections[0].result.handed_over_to = [None, Some(NodeId(2))][side];
@@ -217,13 +217,13 @@ mod tests {
     #[test]
     fn one_odd_repeat_is_noise_and_its_changed_condition_is_named() {
         let text = compare_repeats(|run, side, repeat| {
-            run.base.totals.requests = 10_000;
-            run.base.metrics.success_rate = 1.0;
+            run.totals.requests = 10_000;
+            run.metrics.success_rate = 1.0;
             if side == 1 && repeat == 2 {
-                run.base.metrics.success_rate = 0.7;
-                run.additions.effective_conditions.set("workers", 99);
+                run.metrics.success_rate = 0.7;
+                run.effective_conditions.set("workers", 99);
             } else {
-                run.additions.effective_conditions.set("workers", 1);
+                run.effective_conditions.set("workers", 1);
             }
         });
         assert!(text.contains("-10.00 pt inconclusive"), "{text}");
@@ -232,8 +232,7 @@ mod tests {
 
     #[test]
     fn each_row_and_caveat_belongs_to_its_own_metric_and_side() {
-        let text = compare_repeats(|run, side, repeat| {
-            let report = &mut run.base;
+        let text = compare_repeats(|report, side, repeat| {
             report.metrics.requests_per_sec = [[90.0, 40.0, 50.0], [40.0, 45.0, 10.0]][side][repeat];
             let ms = report.metrics.latency_ms.as_mut().unwrap();
             [ms.mean, ms.p50, ms.p95, ms.p99] = [[100.0, 200.0, 400.0, 500.0], [200.0, 300.0, 500.0, 600.0]][side];

@@ -30,7 +30,6 @@ pub mod record;
 pub mod render;
 pub mod replay;
 pub mod run;
-mod static_text;
 mod sweep;
 mod team;
 mod tour;

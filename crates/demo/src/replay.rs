@@ -11,7 +11,6 @@ use serde::Deserialize;
 use serde_json::json;
 
 use crate::analyze::columns::chart_columns;
-use crate::analyze::report::RunReport;
 use crate::reader::read_report;
 use crate::record::run_record::{RecordedRunError, read_events};
 use crate::render::headline::run_totals;
@@ -33,7 +32,7 @@ impl RecordedRun {
     /// # Errors
     /// Fails if the directory contains no run, or if a file is corrupt or has an unsupported schema version.
     pub fn read(directory: &Path) -> Result<RecordedRun, RecordedRunError> {
-        let (RunReport { base: report, additions }, warnings) = read_report(directory)?;
+        let (report, warnings) = read_report(directory)?;
         let expected_checksum = None;
         let (events, damage) = read_events(directory, expected_checksum);
         if let Some(error) = damage {
@@ -41,7 +40,7 @@ impl RecordedRun {
         }
 
         // The dashboard has its own type for the parts of a report that it needs, so convert them through JSON.
-        let columns = chart_columns(&report, &additions.narrow_columns);
+        let columns = chart_columns(&report, &report.narrow_columns);
         let parts = json!({"run": report.run, "nodes": report.nodes, "timeline": columns, "failures": report.failures});
         let dashboard_report =
             RecordedRunReport::deserialize(parts).map_err(|error| RecordedRunError::damaged(directory, error))?;

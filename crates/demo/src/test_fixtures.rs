@@ -10,7 +10,7 @@ use image_cloud_protocol::id::{Incarnation, LogPosition, MemberId, NodeId, NodeL
 use image_cloud_protocol::status::{ElectedCoordinator, NodeState};
 
 use crate::analyze::failure::NodeFailureReport;
-use crate::analyze::report::{LoadTestReport, ReportAdditions, RunReport};
+use crate::analyze::report::RunReport;
 use crate::analyze::run_analysis::analyze;
 use crate::analyze::statistics::{RequestStatistics, StatisticsBuilder};
 use crate::cluster::failure_scenario::ScenarioObservation;
@@ -139,7 +139,7 @@ pub fn varied_records() -> Vec<LoadRequestRecord> {
 pub fn images() -> Vec<InputImageStats> {
     let image = |(name, format): (&str, &'static str)| InputImageStats {
         name: name.to_owned(),
-        format,
+        format: format.to_owned(),
         width: 640,
         height: 480,
         bytes: 100_000,
@@ -163,13 +163,17 @@ pub fn manifest() -> RunManifest {
         ..NodeReportRow::default()
     };
     RunManifest {
-        tool: ToolVersion { name: "image-cloud demo", version: "0.1.0", profile: "debug build" },
-        host: HostMachineSpecs { cores: 2, memory_bytes: 8 << 30, os: "linux" },
+        tool: ToolVersion {
+            name: "image-cloud demo".to_owned(),
+            version: "0.1.0".to_owned(),
+            profile: "debug build".to_owned(),
+        },
+        host: HostMachineSpecs { cores: 2, memory_bytes: 8 << 30, os: "linux".to_owned() },
         run: LoadTestSettings {
             id: "20261121-031446-7f3a".to_owned(),
             started_unix_ms: START_UNIX_MS,
             seed: 42,
-            model: "closed",
+            model: "closed".to_owned(),
             clients: 50,
             requests_each: 2,
             operation: "seal".to_owned(),
@@ -200,11 +204,8 @@ pub fn sample_records() -> Vec<LoadRequestRecord> {
 }
 
 /// Returns a fixed report with two elections, one failure, three nodes and two images.
-pub fn sample_report() -> LoadTestReport {
-    LoadTestReport {
-        files: vec!["runs/x/report.json".to_owned()],
-        ..build_report(&events(), &[], &sample_records(), None)
-    }
+pub fn sample_report() -> RunReport {
+    RunReport { files: vec!["runs/x/report.json".to_owned()], ..build_report(&events(), &[], &sample_records(), None) }
 }
 
 pub fn build_report(
@@ -212,7 +213,7 @@ pub fn build_report(
     silences: &[Silence],
     records: &[LoadRequestRecord],
     rate: Option<f64>,
-) -> LoadTestReport {
+) -> RunReport {
     let mut manifest = manifest();
     manifest.run.rate = rate;
     manifest.cluster.silences = silences.to_vec();
@@ -242,12 +243,6 @@ pub fn failures(events: &[NodeEvent], silences: &[Silence], records: &[LoadReque
     analyze(&manifest, events, &in_completion_order(records)).failures
 }
 
-impl From<&LoadTestReport> for RunReport {
-    fn from(base: &LoadTestReport) -> RunReport {
-        RunReport::new(base.clone(), ReportAdditions::default())
-    }
-}
-
 /// Returns a membership of exactly the observed nodes.
 pub fn members_of(observed: &ScenarioObservation) -> Members {
     let mut members = Members::default();
@@ -263,7 +258,7 @@ pub fn write_run(
     manifest: RunManifest,
     events: Vec<NodeEvent>,
     records: &[LoadRequestRecord],
-) -> LoadTestReport {
+) -> RunReport {
     use crate::load::request_recorder::RecordSink;
     std::fs::create_dir_all(directory).unwrap();
     let mut csv = crate::record::run_directory::start_recording(directory, &manifest.images).unwrap();
@@ -272,7 +267,7 @@ pub fn write_run(
     written.unwrap();
     let report = crate::analyze::run_analysis::report_of(&record);
     crate::render::files::write_report_files(directory, &report, record.requests.records()).unwrap();
-    report.base
+    report
 }
 
 /// Asserts that `text` has each phrase, however its words are aligned or wrapped.

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use image_cloud_demo::analyze::report::{LoadTestReport, RunReport};
+use image_cloud_demo::analyze::report::RunReport;
 use image_cloud_demo::render::html::render_run_report;
 use image_cloud_protocol::id::NodeId;
 use image_cloud_protocol::membership::MAX_MEMBERS;
@@ -77,7 +77,7 @@ async fn assert_printable(browser: &WebDriverBrowser, sandbox: &DemoSandbox, nam
 }
 
 /// Gives a report the most nodes, many failures, and long names.
-fn enlarge(report: &mut LoadTestReport) {
+fn enlarge(report: &mut RunReport) {
     report.nodes.resize(MAX_MEMBERS, report.nodes[0].clone());
     for (row, id) in report.nodes.iter_mut().zip(1..) {
         row.node = NodeId(id);
@@ -98,17 +98,14 @@ async fn run_of_any_size_can_be_handed_in() {
     let thresholds = " --threshold success_rate>=0.001".repeat(20);
     run_demo(&sandbox, &format!("--nodes 5 --down 1 --clients 4 --delay 100 --duration 2s{thresholds}")).await;
     let json = sandbox.report();
-    // Serde cannot read numeric keys through a flattened field, so the two parts are read separately.
-    let conditions = json!({ "effective_conditions": json["effective_conditions"] });
-    let mut report: RunReport = serde_json::from_value(conditions).unwrap();
-    report.base = serde_json::from_value(json.clone()).unwrap();
+    let mut report: RunReport = serde_json::from_value(json.clone()).unwrap();
     let date = format_utc(report.run.started_unix_ms);
 
     let browser = WebDriverBrowser::start().await;
     let command = json["command"].as_str().unwrap();
     assert_printable(&browser, &sandbox, "report", &[&date, command, "encryption", TIMELINE]).await;
 
-    enlarge(&mut report.base);
+    enlarge(&mut report);
     fs::write(sandbox.output_dir().join("report.html"), render_run_report(&report)).unwrap();
     assert_printable(&browser, &sandbox, "large-report", &[&date, TIMELINE]).await;
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use image_cloud_protocol::id::{NodeId, NodeLoad};
 
-use crate::analyze::report::LoadTestReport;
+use crate::analyze::report::RunReport;
 
 /// Shares that differ by no more than this are considered equal.
 const SHARE_TOLERANCE: f64 = 0.1;
@@ -33,7 +33,7 @@ impl NodeShare {
 }
 
 /// Returns one entry per row of `report.nodes`.
-pub(crate) fn node_shares(report: &LoadTestReport) -> Vec<NodeShare> {
+pub(crate) fn node_shares(report: &RunReport) -> Vec<NodeShare> {
     let capacities: Option<Vec<f64>> = report.nodes.iter().map(|row| capacity_in_jobs(report, row.node)).collect();
     let total_capacity: f64 = capacities.iter().flatten().sum();
     let total_failed: f64 = (0..report.nodes.len()).map(|index| failed_requests(report, index) as f64).sum();
@@ -56,14 +56,14 @@ pub(crate) fn node_shares(report: &LoadTestReport) -> Vec<NodeShare> {
     shares
 }
 
-fn failed_requests(report: &LoadTestReport, node_index: usize) -> u64 {
+fn failed_requests(report: &RunReport, node_index: usize) -> u64 {
     let Some(usage) = report.utilization() else { return 0 };
     usage.nodes.get(node_index).map_or(0, |node| node.failed_requests)
 }
 
 /// Estimates how many jobs a node could have completed: its workers × its uptime ÷ the time per job. Returns `None` if
 /// links are emulated, because the estimate ignores the network, and for attached nodes, whose computers may differ.
-fn capacity_in_jobs(report: &LoadTestReport, node: NodeId) -> Option<f64> {
+fn capacity_in_jobs(report: &RunReport, node: NodeId) -> Option<f64> {
     let has_emulated_links = !report.conditions.latency_ms.is_empty() || !report.conditions.bandwidth_mbit.is_empty();
     if has_emulated_links || !report.run.attached.is_empty() {
         return None;
@@ -75,13 +75,13 @@ fn capacity_in_jobs(report: &LoadTestReport, node: NodeId) -> Option<f64> {
     Some(f64::from(workers) * uptime_s(report, node) * 1000.0 / job_ms)
 }
 
-fn worker_limit(report: &LoadTestReport, node: NodeId) -> Option<u32> {
+fn worker_limit(report: &RunReport, node: NodeId) -> Option<u32> {
     report.utilization()?.nodes.iter().find(|usage| usage.node == node)?.worker_limit
 }
 
 /// Estimates the real work of a job, which is the same on all local nodes. The fastest response did not wait in a queue,
 /// so its latency is about that work plus the node's simulated delay.
-fn work_ms(report: &LoadTestReport) -> Option<f64> {
+fn work_ms(report: &RunReport) -> Option<f64> {
     let estimates = report.conditions.nodes.iter().filter_map(|conditions| {
         let latency = report.by_node.get(&conditions.node)?.latency_ms.as_ref()?;
         Some(latency.min - conditions.delay_ms? as f64)
@@ -89,7 +89,7 @@ fn work_ms(report: &LoadTestReport) -> Option<f64> {
     estimates.reduce(f64::min)
 }
 
-fn uptime_s(report: &LoadTestReport, node: NodeId) -> f64 {
+fn uptime_s(report: &RunReport, node: NodeId) -> f64 {
     let end_s = report.totals.duration_s;
     let mut down_s = 0.0;
     for failure in report.failures.iter().filter(|failure| failure.node == node) {
@@ -106,7 +106,7 @@ pub(crate) fn format_share(share: f64) -> String {
 }
 
 /// Describes how the responses were distributed. Returns `None` if there is nothing to compare.
-pub(crate) fn describe_balance(report: &LoadTestReport) -> Option<String> {
+pub(crate) fn describe_balance(report: &RunReport) -> Option<String> {
     // The "share" workload mostly views images. Views all go to the coordinator, so they are not balanced.
     if report.nodes.len() < 2 || report.totals.successful == 0 || report.run.is_sharing() {
         return None;

@@ -11,7 +11,7 @@ use image_cloud_client::jobs::PlacementPolicy;
 use image_cloud_client::observe::describe_events::format_nodes;
 use image_cloud_protocol::id::NodeId;
 
-use super::report::{Bottleneck, LoadTestReport};
+use super::report::{Bottleneck, RunReport};
 use super::target_rate::is_rate_sustained;
 use super::utilization::{NodeUtilization, Utilization};
 use crate::format::format_count;
@@ -51,7 +51,7 @@ const MIN_SIGNIFICANT_REQUESTS: f64 = 0.9;
 /// The verdict, and the sentences that state it.
 type Verdict = (Bottleneck, String);
 
-pub(super) fn find_bottleneck(report: &LoadTestReport, usage: &Utilization) -> Verdict {
+pub(super) fn find_bottleneck(report: &RunReport, usage: &Utilization) -> Verdict {
     let evidence = Evidence { report, usage };
     let saturation_verdict =
         evidence.processor_verdict().or_else(|| evidence.worker_verdict()).or_else(|| evidence.link_verdict());
@@ -88,7 +88,7 @@ pub(super) fn find_bottleneck(report: &LoadTestReport, usage: &Utilization) -> V
 }
 
 /// Whether the verdict names this computer's processors.
-pub(crate) fn is_limited_by_processors(report: &LoadTestReport) -> bool {
+pub(crate) fn is_limited_by_processors(report: &RunReport) -> bool {
     let Some(concurrency) = &report.concurrency else { return false };
     if matches!(concurrency.limited_by, Bottleneck::TargetRate | Bottleneck::Unknown) {
         return false;
@@ -98,7 +98,7 @@ pub(crate) fn is_limited_by_processors(report: &LoadTestReport) -> bool {
 
 /// The measurements of a run. Each `*_verdict` method returns a verdict only if its resource was the limit.
 struct Evidence<'a> {
-    report: &'a LoadTestReport,
+    report: &'a RunReport,
     usage: &'a Utilization,
 }
 

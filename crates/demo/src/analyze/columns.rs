@@ -4,7 +4,7 @@
 //! from its requests. The last column ends with the load, and a rate is always a count divided by the time covered.
 
 use super::chart_column::Column;
-use super::report::LoadTestReport;
+use super::report::RunReport;
 use super::statistics::LatencyDistribution;
 use super::timeline::{ends_after_warm_up, requests_in_order};
 use crate::record::request_csv::RequestSource;
@@ -19,14 +19,14 @@ const MIN_REQUESTS_PER_COLUMN: f64 = 10.0;
 const MIN_WAVES_PER_COLUMN: f64 = 4.0;
 
 /// Returns a run's columns: its [`narrow_columns`] if it has any, and otherwise one per second.
-pub(crate) fn chart_columns(report: &LoadTestReport, narrow: &[Column]) -> Vec<Column> {
+pub(crate) fn chart_columns(report: &RunReport, narrow: &[Column]) -> Vec<Column> {
     let columns =
         if narrow.is_empty() { report.timeline.iter().map(Column::from_second).collect() } else { narrow.to_vec() };
     end_with_load(columns, report.totals.duration_s)
 }
 
 /// Counts the requests of a short run in columns of less than a second. Returns none for any other run.
-pub(crate) fn narrow_columns(report: &LoadTestReport, requests: &dyn RequestSource) -> Vec<Column> {
+pub(crate) fn narrow_columns(report: &RunReport, requests: &dyn RequestSource) -> Vec<Column> {
     let Some(width_ms) = narrow_width_ms(report) else { return Vec::new() };
     let start_s = |index: usize| (index as u64 * width_ms) as f64 / 1000.0;
     let mut columns: Vec<Column> = Vec::new();
@@ -60,7 +60,7 @@ pub(crate) fn narrow_columns(report: &LoadTestReport, requests: &dyn RequestSour
 }
 
 /// Narrows the columns until there are enough, or until their heights would show chance instead of the throughput.
-fn narrow_width_ms(report: &LoadTestReport) -> Option<u64> {
+fn narrow_width_ms(report: &RunReport) -> Option<u64> {
     if report.timeline.len() as f64 > MIN_COLUMNS {
         return None;
     }

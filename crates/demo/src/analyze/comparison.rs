@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use image_cloud_protocol::id::NodeId;
 
 use super::noise::{Estimate, StandardError, squared_relative_deviations};
-use super::report::{LoadTestReport, RunReport};
+use super::report::RunReport;
 use super::statistics::TimelineBucket;
 
 /// Minimum number of complete seconds needed to estimate noise.
@@ -20,7 +20,7 @@ const MIN_FREEDOM: f64 = 2.0;
 pub(crate) type BucketMetric = fn(&TimelineBucket) -> Option<f64>;
 
 /// Returns the standard error of a metric's mean, or `None` if the run is too short.
-pub(crate) fn standard_error(report: &LoadTestReport, metric: BucketMetric) -> Option<StandardError> {
+pub(crate) fn standard_error(report: &RunReport, metric: BucketMetric) -> Option<StandardError> {
     let seconds = complete_seconds(report);
     // Group the metric's values by the set of nodes that were down.
     let mut groups: BTreeMap<BTreeSet<NodeId>, Vec<f64>> = BTreeMap::new();
@@ -45,7 +45,7 @@ pub(crate) fn standard_error(report: &LoadTestReport, metric: BucketMetric) -> O
 }
 
 /// Returns the timeline without its last second, and without the seconds after a timed run stopped sending.
-fn complete_seconds(report: &LoadTestReport) -> &[TimelineBucket] {
+fn complete_seconds(report: &RunReport) -> &[TimelineBucket] {
     let mut count = report.timeline.len().saturating_sub(1);
     if let Some(duration_s) = report.conditions.duration_s {
         count = count.min(duration_s as usize);
@@ -62,7 +62,7 @@ enum ClusterCondition {
     Changing,
 }
 
-fn condition_by_second(report: &LoadTestReport, second_count: usize) -> Vec<ClusterCondition> {
+fn condition_by_second(report: &RunReport, second_count: usize) -> Vec<ClusterCondition> {
     let mut by_second = vec![ClusterCondition::Steady { down_nodes: BTreeSet::new() }; second_count];
     for failure in &report.failures {
         let from_s = failure.from_s;
@@ -89,7 +89,7 @@ pub(crate) fn median(sorted: &[f64]) -> Option<f64> {
 }
 
 /// Returns a node's share of the successful responses. `None` if there were none, or if the run had no such node.
-pub(crate) fn response_percent(report: &LoadTestReport, node: NodeId) -> Option<f64> {
+pub(crate) fn response_percent(report: &RunReport, node: NodeId) -> Option<f64> {
     let row = report.nodes.iter().find(|row| row.node == node)?;
     let total = report.totals.successful;
     (total > 0).then(|| 100.0 * row.answers as f64 / total as f64)
@@ -137,12 +137,12 @@ mod tests {
     use super::*;
     use crate::analyze::failure::NodeFailureReport;
 
-    fn run(p95: impl FnMut(u64) -> f64) -> LoadTestReport {
+    fn run(p95: impl FnMut(u64) -> f64) -> RunReport {
         let second = |(t, p95)| TimelineBucket { t, p95: Some(p95), ..TimelineBucket::default() };
-        LoadTestReport { timeline: (0..).zip((0..21).map(p95)).map(second).collect(), ..LoadTestReport::default() }
+        RunReport { timeline: (0..).zip((0..21).map(p95)).map(second).collect(), ..RunReport::default() }
     }
 
-    fn relative_noise(runs: [&LoadTestReport; 2], metric: BucketMetric) -> Option<f64> {
+    fn relative_noise(runs: [&RunReport; 2], metric: BucketMetric) -> Option<f64> {
         let [before, after] = runs.map(|run| Estimate { value: 1.0, error: standard_error(run, metric) });
         before.ratio_noise(after)
     }
@@ -150,7 +150,7 @@ mod tests {
     #[test]
     fn about_one_in_twenty_identical_runs_differ_beyond_noise() {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
-        let mean = |run: &LoadTestReport| run.timeline[..20].iter().filter_map(|second| second.p95).sum::<f64>();
+        let mean = |run: &RunReport| run.timeline[..20].iter().filter_map(|second| second.p95).sum::<f64>();
         let is_beyond = |_: &u32| {
             let [a, b] = [(); 2].map(|()| run(|_| rng.random_range(50.0..150.0)));
             (mean(&b) / mean(&a) - 1.0).abs() > relative_noise([&a, &b], |second| second.p95).unwrap()

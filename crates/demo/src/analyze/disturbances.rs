@@ -42,13 +42,13 @@ impl Disturbances {
 
 /// Returns whether the options of a run, or the settings of its nodes, asked for any failures.
 pub(crate) fn plans_failures(report: &RunReport) -> bool {
-    let mode = report.additions.effective_conditions.text("failures");
+    let mode = report.effective_conditions.text("failures");
     // A merged run can have several modes.
     keeps_nodes_down(report) || mode.contains("scenario") || mode.contains("random")
 }
 
 fn keeps_nodes_down(report: &RunReport) -> bool {
-    report.additions.effective_conditions.text("down") != NONE
+    report.effective_conditions.text("down") != NONE
 }
 
 fn is_planned(failure: &NodeFailureReport, report: &RunReport) -> bool {
@@ -56,7 +56,7 @@ fn is_planned(failure: &NodeFailureReport, report: &RunReport) -> bool {
     if !failure.is_injected() {
         return false;
     }
-    let has_random_failures = report.additions.effective_conditions.text("failures").contains("random");
+    let has_random_failures = report.effective_conditions.text("failures").contains("random");
     if keeps_nodes_down(report) && !has_random_failures {
         // `--down` fails its nodes before the load, and renews their failures in a long run.
         let mut before_load = report.failures.iter().take_while(|other| other.from_s < 0.0);
@@ -69,13 +69,13 @@ fn is_planned(failure: &NodeFailureReport, report: &RunReport) -> bool {
 mod tests {
     use super::*;
     use crate::analyze::failure::NodeUnavailabilityKind::{CutOff, Failed, Silent};
-    use crate::analyze::report::LoadTestReport;
+    use crate::analyze::report::RunReport;
 
     #[test]
     fn only_simulated_failures_that_an_option_asked_for_are_planned() {
         let failures = [(1, Failed, -1.0), (1, Failed, 2.0), (2, Failed, 3.0), (3, Silent, 4.0), (4, CutOff, 5.0)];
         let after_load = (5, Silent, 11.0);
-        let mut report = LoadTestReport::default();
+        let mut report = RunReport::default();
         report.totals.duration_s = 10.0;
         for (node, loss, from_s) in failures.into_iter().chain([after_load]) {
             report.failures.push(NodeFailureReport { node: NodeId(node), loss, from_s, ..Default::default() });
@@ -86,7 +86,7 @@ mod tests {
             report.run.failures = mode.to_owned();
             report.conditions.down = down;
             assert_eq!(
-                Disturbances::of(&RunReport::from(&report)).describe(),
+                Disturbances::of(&report.clone().with_derived_conditions()).describe(),
                 [format!("unplanned failure of nodes {nodes} and 4")]
             );
         }

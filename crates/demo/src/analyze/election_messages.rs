@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use image_cloud_protocol::node_counters::MessageCounts;
 
 use super::leadership::Election;
-use super::report::LoadTestReport;
+use super::report::RunReport;
 use crate::cluster::usage::ClusterUsage;
 use crate::format::seconds_since;
 
@@ -16,7 +16,7 @@ const MARGIN_S: f64 = 0.3;
 
 /// Returns the message counts by term. Messages that fit two elections go to the first. The result is empty unless every
 /// node reports its counters.
-pub(super) fn count_messages(report: &LoadTestReport, usage: &ClusterUsage) -> BTreeMap<u64, MessageCounts> {
+pub(super) fn count_messages(report: &RunReport, usage: &ClusterUsage) -> BTreeMap<u64, MessageCounts> {
     let mut by_term = BTreeMap::<u64, MessageCounts>::new();
     // `processors` has an entry for every node, but `workers` only for the nodes that report their counters.
     if usage.workers.len() != usage.processors.len() {

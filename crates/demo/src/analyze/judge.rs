@@ -9,7 +9,7 @@
 //! | The throughput is equal | `--rate` may have set it, or no request succeeded |
 
 use super::noise::Estimate;
-use super::report::LoadTestReport;
+use super::report::RunReport;
 use super::target_rate::is_rate_sustained;
 
 /// The variation between runs of one binary on an idle machine. A smaller change never counts.
@@ -127,7 +127,7 @@ pub(crate) struct MeasuredLoad {
 }
 
 impl MeasuredLoad {
-    pub fn of(report: &LoadTestReport) -> MeasuredLoad {
+    pub fn of(report: &RunReport) -> MeasuredLoad {
         let was_overloaded = is_rate_sustained(report) == Some(false);
         MeasuredLoad {
             requests: report.totals.requests,

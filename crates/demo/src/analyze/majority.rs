@@ -3,27 +3,27 @@
 use image_cloud_protocol::id::NodeId;
 
 use super::leadership::Election;
-use super::report::LoadTestReport;
+use super::report::RunReport;
 
 /// Returns the coordinator at the given time.
 pub(super) fn coordinator_at(elections: &[Election], at_s: f64) -> Option<NodeId> {
     elections.iter().rfind(|election| election.at_s <= at_s).map(Election::coordinator)
 }
 
-fn is_down(report: &LoadTestReport, node: NodeId, at_s: f64) -> bool {
+fn is_down(report: &RunReport, node: NodeId, at_s: f64) -> bool {
     let mut failures = report.failures.iter().filter(|failure| failure.node == node);
     failures.any(|failure| (failure.from_s..failure.until_s.unwrap_or(f64::INFINITY)).contains(&at_s))
 }
 
 /// Returns a clause such as `1 of 2 nodes is not a majority`, unless a majority was up.
-pub(super) fn describe_missing_majority(report: &LoadTestReport, at_s: f64) -> Option<String> {
+pub(super) fn describe_missing_majority(report: &RunReport, at_s: f64) -> Option<String> {
     let total = report.nodes.len();
     let up = report.nodes.iter().filter(|row| !is_down(report, row.node, at_s)).count();
     (total > 1 && 2 * up <= total).then(|| format!("{up} of {total} nodes is not a majority"))
 }
 
 /// Returns a clause that follows the clients' number of decisions. It is empty unless they made most decisions.
-pub(crate) fn explain_client_decisions(report: &LoadTestReport) -> String {
+pub(crate) fn explain_client_decisions(report: &RunReport) -> String {
     let lacks_coordinator = |at_s: &f64| {
         let has_failed = coordinator_at(&report.elections, *at_s).is_some_and(|node| is_down(report, node, *at_s));
         has_failed || describe_missing_majority(report, *at_s).is_some()
@@ -52,7 +52,7 @@ mod tests {
     use crate::test_fixtures::sample_report;
 
     /// The sample's coordinator, node 1, fails at 2 s for 2 s.
-    fn report_without_successor(nodes: usize) -> LoadTestReport {
+    fn report_without_successor(nodes: usize) -> RunReport {
         let mut report = sample_report();
         report.nodes.truncate(nodes);
         report.elections.truncate(1);

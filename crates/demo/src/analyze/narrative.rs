@@ -15,7 +15,7 @@ use super::failure::{Failover, NodeFailureReport, NodeRole};
 use super::failure_impact::FailurePeriodMetrics;
 use super::leadership::Election;
 use super::majority::{coordinator_at, describe_missing_majority};
-use super::report::{Concurrency, LoadTestReport};
+use super::report::{Concurrency, RunReport};
 use super::silences::ConnectionLoss;
 use super::target_rate::{RateVerdict, judge_rate};
 use super::utilization::{NodeUtilization, Utilization};
@@ -48,7 +48,7 @@ const NOTABLE_GAP_MARGIN_MS: f64 = 50.0;
 
 /// Summarizes the run: overall result, throughput and its limit, what happened in order of time, user impact, and load
 /// distribution.
-pub(crate) fn summarize(report: &LoadTestReport) -> Vec<String> {
+pub(crate) fn summarize(report: &RunReport) -> Vec<String> {
     let rate = format_value(report.metrics.requests_per_sec);
     let throughput = format!("Throughput: {rate} req/s ({}).", describe_load(report));
     let mut story = vec![outcome_sentence(report), throughput];
@@ -64,7 +64,7 @@ pub(crate) fn summarize(report: &LoadTestReport) -> Vec<String> {
     story
 }
 
-fn outcome_sentence(report: &LoadTestReport) -> String {
+fn outcome_sentence(report: &RunReport) -> String {
     let totals = &report.totals;
     let succeeded = format_thousands(totals.successful);
     let requests = format_count(totals.requests, "request");
@@ -89,7 +89,7 @@ fn outcome_sentence(report: &LoadTestReport) -> String {
 }
 
 /// Explains why the throughput exceeds the successful requests per second, if it does.
-pub(crate) fn late_responses_sentence(report: &LoadTestReport) -> Option<String> {
+pub(crate) fn late_responses_sentence(report: &RunReport) -> Option<String> {
     let responses = report.timeline.iter().map(|second| second.completed).fold(0, u64::saturating_add);
     let late_count = responses.saturating_sub(report.totals.successful);
     if late_count == 0 || report.conditions.warm_up().is_zero() {
@@ -99,7 +99,7 @@ pub(crate) fn late_responses_sentence(report: &LoadTestReport) -> Option<String>
 }
 
 /// Describes the load. Only an open loop has a target to judge by, because closed-loop clients adapt to any speed.
-pub(crate) fn describe_load(report: &LoadTestReport) -> String {
+pub(crate) fn describe_load(report: &RunReport) -> String {
     let ramp = if is_ramp_measured(report) { "; includes the ramp" } else { "" };
 
     if let Some(rate) = report.run.rate {
@@ -119,7 +119,7 @@ pub(crate) fn describe_load(report: &LoadTestReport) -> String {
 }
 
 /// The warm-up is not measured, so a ramp affects the results only if it outlasts the warm-up.
-fn is_ramp_measured(report: &LoadTestReport) -> bool {
+fn is_ramp_measured(report: &RunReport) -> bool {
     let Some(ramp_s) = report.conditions.ramp_s else { return false };
     let Some(warm_up_s) = report.conditions.warm_up_s else { return true };
     ramp_s > warm_up_s
@@ -146,7 +146,7 @@ fn utilization_sentence(usage: &Utilization) -> Option<String> {
 }
 
 /// Describes a run in which no failure was found, and says whether one could have been missed.
-fn no_failure_sentence(report: &LoadTestReport) -> String {
+fn no_failure_sentence(report: &RunReport) -> String {
     let are_states_known = !report.nodes.is_empty() && report.nodes.iter().all(|row| row.state.is_some());
     let are_losses_explained = report.connection_losses.iter().all(|loss| loss.was_running);
     let was_observed_throughout = !report.was_paused() && !report.has_gaps_in_events;
@@ -164,7 +164,7 @@ fn no_failure_sentence(report: &LoadTestReport) -> String {
 
 /// Describes failures, connection losses and other elections in order of time, and counts those beyond the limits.
 /// Injected failures are the experiment, so they take precedence, and are named even beyond the limit.
-pub(crate) fn history_sentences(report: &LoadTestReport, limits: HistoryLimits) -> Vec<String> {
+pub(crate) fn history_sentences(report: &RunReport, limits: HistoryLimits) -> Vec<String> {
     let (mut injected, mut other_failures): (Vec<_>, Vec<_>) =
         report.failures.iter().partition(|failure| failure.is_injected());
     let injected_count = injected.len().min(limits.failures);
@@ -228,7 +228,7 @@ fn further_failures_sentence(failures: &[&NodeFailureReport]) -> Option<String> 
 }
 
 /// Returns the elections since the start of the load that did not replace a failed coordinator.
-fn elections_without_failure(report: &LoadTestReport) -> Vec<&Election> {
+fn elections_without_failure(report: &RunReport) -> Vec<&Election> {
     let failovers = report.failures.iter().filter_map(|failure| failure.failover);
     let successors: BTreeSet<_> = failovers.map(|failover| failover.coordinator).collect();
     report
@@ -244,7 +244,7 @@ fn election_sentence(election: &Election) -> String {
 }
 
 /// Describes failures and their recoveries. Returns each text with the time of its failure.
-fn failures_with_recoveries(failures: &[&NodeFailureReport], report: &LoadTestReport) -> Vec<(f64, String)> {
+fn failures_with_recoveries(failures: &[&NodeFailureReport], report: &RunReport) -> Vec<(f64, String)> {
     // The note explains what log entries are. It is added to the first recovery that synced any.
     let has_own_nodes = report.run.attached.is_empty();
     let entries_note =
@@ -303,7 +303,7 @@ pub(crate) fn format_failover(failover: Failover) -> Option<String> {
     Some(format_ms_with_error(failover.took_ms, failover.error_ms))
 }
 
-fn failure_sentence(failure: &NodeFailureReport, report: &LoadTestReport) -> String {
+fn failure_sentence(failure: &NodeFailureReport, report: &RunReport) -> String {
     let role = if failure.was_coordinator { ", the coordinator," } else { "" };
     let when = match failure.until_s {
         Some(until_s) if failure.has_unknown_start && failure.from_s >= 0.0 => {
@@ -344,7 +344,7 @@ fn failure_sentence(failure: &NodeFailureReport, report: &LoadTestReport) -> Str
 }
 
 /// Returns the node that is known to have been the coordinator for the whole of a failure.
-fn coordinator_throughout(failure: &NodeFailureReport, report: &LoadTestReport) -> Option<NodeId> {
+fn coordinator_throughout(failure: &NodeFailureReport, report: &RunReport) -> Option<NodeId> {
     let from_s = failure.from_s;
     let until_s = failure.active_again_s.unwrap_or(f64::INFINITY);
     let coordinator = coordinator_at(&report.elections, from_s)?;
@@ -366,7 +366,7 @@ fn coordinator_throughout(failure: &NodeFailureReport, report: &LoadTestReport) 
 }
 
 /// Reports a run without requests, failed writes, and a failure during which no response arrived for a second.
-pub(crate) fn warnings(report: &LoadTestReport) -> impl Iterator<Item = String> {
+pub(crate) fn warnings(report: &RunReport) -> impl Iterator<Item = String> {
     let mut sentences = Vec::new();
     if report.has_only_warm_up() {
         sentences.push("No request started after the warm-up, so use a longer --duration.".to_owned());
@@ -385,7 +385,7 @@ pub(crate) fn warnings(report: &LoadTestReport) -> impl Iterator<Item = String> 
 
 /// Reports what clients saw during the failures, next to the values without a failure. If nothing was measured during a
 /// failure, reports only the longest gap in normal operation.
-fn impact_sentence(report: &LoadTestReport) -> Option<String> {
+fn impact_sentence(report: &RunReport) -> Option<String> {
     let latency = WorstValues::of(report, |period| period.max_ms);
     let gap = WorstValues::of(report, |period| period.longest_silence_ms);
     let mut comparisons = Vec::new();
@@ -405,7 +405,7 @@ struct WorstValues {
 }
 
 impl WorstValues {
-    fn of(report: &LoadTestReport, metric: fn(&FailurePeriodMetrics) -> Option<f64>) -> WorstValues {
+    fn of(report: &RunReport, metric: fn(&FailurePeriodMetrics) -> Option<f64>) -> WorstValues {
         let failures = report.periods.iter().filter(|period| period.failed.is_some());
         let normal = report.periods.iter().filter(|period| period.failed.is_none());
         WorstValues {
@@ -424,14 +424,14 @@ impl WorstValues {
 
 /// Reports the whole run's longest gap between responses, if the periods understate it. That happens when a gap spans
 /// several periods, because each period measures only its own part.
-fn overall_gap_sentence(report: &LoadTestReport) -> Option<String> {
+fn overall_gap_sentence(report: &RunReport) -> Option<String> {
     let longest_part = report.periods.iter().filter_map(|period| period.longest_silence_ms).fold(0.0, f64::max);
     let notable_ms = NOTABLE_GAP_FACTOR * longest_part + NOTABLE_GAP_MARGIN_MS;
     let gap_ms = report.longest_gap_ms.filter(|gap_ms| *gap_ms > notable_ms)?;
     Some(format!("Longest gap between responses in the whole run: {}.", format_ms(gap_ms)))
 }
 
-fn writes_sentence(report: &LoadTestReport) -> Option<String> {
+fn writes_sentence(report: &RunReport) -> Option<String> {
     let by_period = report.periods.iter().filter_map(|period| period.writes.as_ref());
     let longest = by_period.clone().map(|writes| writes.max_ms).reduce(f64::max)?;
     let done: u64 = by_period.clone().map(|writes| writes.done).sum();

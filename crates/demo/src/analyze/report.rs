@@ -1,7 +1,6 @@
-//! The report model. Every output format is rendered from the one [`LoadTestReport`] struct.
+//! The report model. Every output format is rendered from the one [`RunReport`] struct.
 //!
-//! `report.json` is this struct serialized, with the fields of `ReportAdditions`.
-//! `docs/report.schema.json` describes it, and `tests/cluster/demo_report.rs`
+//! `report.json` is this struct serialized. `docs/report.schema.json` describes it, and `tests/cluster/demo_report.rs`
 //! checks that the two agree. Fields are only ever added, so a missing one has its default value.
 //!
 //! An open loop sends requests on a schedule, at a target rate. In a closed loop, each client waits for a response
@@ -39,7 +38,7 @@ use crate::record::settings::{InputImageStats, LoadTestSettings, RunConditions, 
 /// The full report of a run.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct LoadTestReport {
+pub struct RunReport {
     pub schema_version: u32,
     pub tool: ToolVersion,
     pub host: HostMachineSpecs,
@@ -107,9 +106,45 @@ pub struct LoadTestReport {
     /// Latency histogram of successful requests, for the charts. `latency.hgrm` stores it.
     #[serde(skip)]
     pub latencies: LatencyDistribution,
+    /// The command that repeats the run.
+    pub(crate) command: Option<String>,
+    /// The options of `command`, from which the text report derives the commands that it suggests.
+    #[serde(skip)]
+    pub(crate) options: Option<RunCommand>,
+    /// The settings of the demo's own nodes that differ from the defaults.
+    pub(crate) node_settings: BTreeMap<String, Value>,
+    /// The messages of each term's election, if they were counted.
+    pub(crate) election_messages: BTreeMap<u64, MessageCounts>,
+    /// The columns of a short run's charts. Empty if the charts show the seconds of `timeline`.
+    #[serde(skip)]
+    pub(crate) narrow_columns: Vec<Column>,
+    pub(crate) effective_conditions: ConditionList,
+    /// The names of the conditions that `command` does not determine.
+    pub(crate) not_reproduced: Vec<String>,
+    /// The notes that say what the user asked for, but did not get.
+    pub(crate) warnings: Vec<String>,
+    pub(crate) replicas: ReplicaComparison,
+    /// See [`RunManifest::simulated_loads`].
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) simulated_loads: BTreeMap<NodeId, NodeLoad>,
 }
 
-impl LoadTestReport {
+impl RunReport {
+    /// Derives the conditions that the report lacks, as those of older releases do.
+    pub(crate) fn with_derived_conditions(self) -> RunReport {
+        let effective_conditions = ConditionList::of(&RunManifest {
+            tool: self.tool.clone(),
+            host: self.host.clone(),
+            run: self.run.clone(),
+            conditions: self.conditions.clone(),
+            merged_from: self.merged_from.clone(),
+            node_settings: self.node_settings.clone(),
+            inherited_conditions: self.effective_conditions.clone(),
+            ..RunManifest::default()
+        });
+        RunReport { effective_conditions, ..self }
+    }
+
     /// Returns the count and latency of all successful requests.
     pub(crate) fn all_latencies(&self) -> LatencySummary {
         LatencySummary { count: self.totals.successful, latency_ms: self.metrics.latency_ms.clone() }
@@ -138,66 +173,6 @@ impl LoadTestReport {
     /// Returns whether every threshold was met.
     pub(crate) fn meets_thresholds(&self) -> bool {
         self.thresholds.iter().all(|threshold| threshold.ok)
-    }
-}
-
-/// A [`LoadTestReport`] with further fields.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct RunReport {
-    #[serde(flatten)]
-    pub base: LoadTestReport,
-    #[serde(flatten)]
-    pub(crate) additions: ReportAdditions,
-}
-
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct ReportAdditions {
-    /// The command that repeats the run.
-    pub command: Option<String>,
-    /// The options of `command`, from which the text report derives the commands that it suggests.
-    #[serde(skip)]
-    pub options: Option<RunCommand>,
-    /// The settings of the demo's own nodes that differ from the defaults.
-    pub node_settings: BTreeMap<String, Value>,
-    /// The messages of each term's election, if they were counted.
-    pub election_messages: BTreeMap<u64, MessageCounts>,
-    /// The columns of a short run's charts. Empty if the charts show the seconds of `timeline`.
-    #[serde(skip)]
-    pub narrow_columns: Vec<Column>,
-    pub effective_conditions: ConditionList,
-    /// The names of the conditions that `command` does not determine.
-    pub not_reproduced: Vec<String>,
-    /// The notes that say what the user asked for, but did not get.
-    pub warnings: Vec<String>,
-    pub replicas: ReplicaComparison,
-    /// See [`RunManifest::simulated_loads`].
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub simulated_loads: BTreeMap<NodeId, NodeLoad>,
-}
-
-impl RunReport {
-    /// Derives the conditions if `additions` lacks them, as the reports of older releases do.
-    pub(crate) fn new(base: LoadTestReport, mut additions: ReportAdditions) -> RunReport {
-        additions.effective_conditions = ConditionList::of(&RunManifest {
-            tool: base.tool.clone(),
-            host: base.host.clone(),
-            run: base.run.clone(),
-            conditions: base.conditions.clone(),
-            merged_from: base.merged_from.clone(),
-            node_settings: additions.node_settings.clone(),
-            inherited_conditions: additions.effective_conditions,
-            ..RunManifest::default()
-        });
-        RunReport { base, additions }
-    }
-}
-
-impl std::ops::Deref for RunReport {
-    type Target = LoadTestReport;
-
-    fn deref(&self) -> &LoadTestReport {
-        &self.base
     }
 }
 

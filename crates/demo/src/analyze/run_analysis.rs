@@ -22,8 +22,7 @@ use super::leadership::extract_elections;
 use super::narrative;
 use super::outages::find_failures;
 use super::report::{
-    AttemptStats, Bottleneck, Concurrency, LoadBalancingStats, LoadTestReport, LoadTestTotals, ReportAdditions,
-    RunReport, ThresholdResult,
+    AttemptStats, Bottleneck, Concurrency, LoadBalancingStats, LoadTestTotals, RunReport, ThresholdResult,
 };
 use super::silences::{QuietPeriod, SilenceNarrower};
 use super::statistics::{RequestStatistics, StatisticsBuilder};
@@ -63,7 +62,7 @@ pub(crate) fn report_of(record: &RunRecord) -> RunReport {
         report.notes.push(warning.clone());
         warnings.push(warning);
     }
-    let additions = ReportAdditions {
+    RunReport {
         election_messages: count_messages(&report, &manifest.cluster.usage),
         command: repeat_command(manifest),
         options: manifest.command.clone(),
@@ -74,12 +73,12 @@ pub(crate) fn report_of(record: &RunRecord) -> RunReport {
         replicas: manifest.replicas.clone(),
         simulated_loads: manifest.simulated_loads.clone(),
         warnings,
-    };
-    RunReport { base: report, additions }
+        ..report
+    }
 }
 
 /// Returns the files of a run, apart from the node logs.
-fn file_names(report: &LoadTestReport) -> Vec<&'static str> {
+fn file_names(report: &RunReport) -> Vec<&'static str> {
     let mut names = Vec::from(REPORT_FILES);
     names.extend([request_csv::FILE_NAME, MANIFEST_FILE, TAGGED_LOG_FILE]);
     if report.node_load.highest().is_some() {
@@ -91,7 +90,7 @@ fn file_names(report: &LoadTestReport) -> Vec<&'static str> {
     names
 }
 
-fn no_random_failure_warning(manifest: &RunManifest, report: &LoadTestReport) -> Option<String> {
+fn no_random_failure_warning(manifest: &RunManifest, report: &RunReport) -> Option<String> {
     let has_own_nodes = report.run.attached.is_empty() && manifest.merged_from.is_empty();
     let expects_failures = report.run.failures == "random" && has_own_nodes && report.has_node_logs();
     if !expects_failures || !report.failures.is_empty() || report.has_gaps_in_events {
@@ -120,7 +119,7 @@ fn repeat_command(manifest: &RunManifest) -> Option<String> {
     Some(format!("demo merge{paths}"))
 }
 
-pub(crate) fn analyze(manifest: &RunManifest, events: &[NodeEvent], requests: &dyn RequestSource) -> LoadTestReport {
+pub(crate) fn analyze(manifest: &RunManifest, events: &[NodeEvent], requests: &dyn RequestSource) -> RunReport {
     let first_pass = FirstPass::run(manifest, requests);
     let (mut failures, connection_losses) =
         find_failures(manifest, events, &first_pass.quiet_periods, first_pass.observed_until_ms);
@@ -151,7 +150,7 @@ pub(crate) fn analyze(manifest: &RunManifest, events: &[NodeEvent], requests: &d
         }
     }
     let thresholds: Vec<MetricThreshold> = manifest.thresholds.iter().filter_map(|text| text.parse().ok()).collect();
-    let mut report = LoadTestReport {
+    let mut report = RunReport {
         elections: extract_elections(events, manifest.run.started_unix_ms),
         failures,
         connection_losses,
@@ -264,7 +263,7 @@ fn concurrency(
     }
 }
 
-fn fill_in_bottleneck(report: &mut LoadTestReport) {
+fn fill_in_bottleneck(report: &mut RunReport) {
     let Some(utilization) = report.utilization() else { return };
     let (bottleneck, explanation) = find_bottleneck(report, utilization);
     if let Some(concurrency) = &mut report.concurrency {
@@ -279,7 +278,7 @@ pub(super) fn summarize_requests(
     statistics: &RequestStatistics,
     metrics: LoadTestMetrics,
     thresholds: &[MetricThreshold],
-) -> LoadTestReport {
+) -> RunReport {
     let RunManifest { tool, host, run, conditions, mut images, cluster, demo_process, verification, .. } =
         manifest.clone();
     for (index, row) in images.iter_mut().enumerate() {
@@ -291,7 +290,7 @@ pub(super) fn summarize_requests(
 
     let first_attempts = statistics.requests - statistics.not_sent;
     let by_operation = statistics.by_operation.iter();
-    LoadTestReport {
+    RunReport {
         schema_version: SCHEMA_VERSION,
         totals: request_totals(manifest, statistics),
         load_balancing: LoadBalancingStats {
@@ -328,7 +327,7 @@ pub(super) fn summarize_requests(
         nodes,
         demo_process,
         verification,
-        ..LoadTestReport::default()
+        ..RunReport::default()
     }
 }
 
@@ -390,10 +389,10 @@ mod tests {
         let requests = Box::new(sample_records());
         let mut record =
             RunRecord { directory: "run".into(), manifest, events: events(), requests, warnings: Vec::new() };
-        assert!(report_of(&record).additions.warnings.is_empty());
+        assert!(report_of(&record).warnings.is_empty());
         record.events.clear();
         let report = report_of(&record);
-        assert_phrases(&report.additions.warnings.concat(), &["a 15% chance only every 7 s"]);
+        assert_phrases(&report.warnings.concat(), &["a 15% chance only every 7 s"]);
         assert_phrases(&report.notes.concat(), &["completed 1.9 s after"]);
     }
 }

@@ -5,7 +5,7 @@
 //!
 //! The job time is the mean time of one job without queueing. A gap is a time without any successful response.
 
-use super::report::{Backlog, LoadTestReport};
+use super::report::{Backlog, RunReport};
 use crate::load::generator_limits::{GeneratorLimitHit, MAX_OPEN_LOOP_IN_FLIGHT};
 
 /// A target rate counts as sustained only if at least this fraction of the requests succeeded.
@@ -37,7 +37,7 @@ pub(super) enum RateVerdict {
 }
 
 /// Returns whether the cluster sustained the rate of an open loop, or `None` if the run does not show it.
-pub(crate) fn is_rate_sustained(report: &LoadTestReport) -> Option<bool> {
+pub(crate) fn is_rate_sustained(report: &RunReport) -> Option<bool> {
     match judge_rate(report, report.run.rate?) {
         RateVerdict::Sustained => Some(true),
         RateVerdict::NotSustained => Some(false),
@@ -45,7 +45,7 @@ pub(crate) fn is_rate_sustained(report: &LoadTestReport) -> Option<bool> {
     }
 }
 
-pub(super) fn judge_rate(report: &LoadTestReport, rate: f64) -> RateVerdict {
+pub(super) fn judge_rate(report: &RunReport, rate: f64) -> RateVerdict {
     if let Some(advice) = advice_for_schedule(report) {
         return RateVerdict::Inconclusive(advice);
     }
@@ -72,7 +72,7 @@ pub(super) fn judge_rate(report: &LoadTestReport, rate: f64) -> RateVerdict {
 }
 
 /// Returns advice if the load was not sent at the full rate for a known time.
-fn advice_for_schedule(report: &LoadTestReport) -> Option<&'static str> {
+fn advice_for_schedule(report: &RunReport) -> Option<&'static str> {
     let was_interrupted = report.run.partial;
     let has_unrelated_limit = report.generator_limits.iter().any(|hit| !is_caused_by_overload(hit));
     if was_interrupted || has_unrelated_limit {
@@ -124,7 +124,7 @@ fn rules_out_overload(backlog: &Backlog, rate: f64) -> bool {
 }
 
 /// Whether a gap was much longer than the schedule and the time of a job explain.
-fn has_stalled(report: &LoadTestReport, backlog: &Backlog, rate: f64) -> bool {
+fn has_stalled(report: &RunReport, backlog: &Backlog, rate: f64) -> bool {
     // The schedule itself pauses between requests, for 1 / `rate` seconds on average. Among n Poisson arrivals, the
     // longest pause is about ln(n) such intervals. To allow for rare pauses, n counts the requests of many runs.
     // For example, 1,000 requests at 10 per second allow a pause of ln(100 × 1,000) / 10 = 1.15 s.

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 
 use image_cloud_protocol::id::NodeId;
 
-use super::report::LoadTestReport;
+use super::report::RunReport;
 use super::utilization::{NodeUtilization, ProcessorShares, QuotaUse, Utilization};
 use crate::cluster::node_stats::NodeConditions;
 use crate::cluster::usage::BusyTime;
@@ -132,7 +132,7 @@ impl<'a> UtilizationMeter<'a> {
         }
     }
 
-    pub fn finish(self, report: &LoadTestReport) -> Utilization {
+    pub fn finish(self, report: &RunReport) -> Utilization {
         let nodes = report.nodes.iter().map(|row| self.node_utilization(report, row.node)).collect();
         Utilization {
             from_s: self.period_start_s,
@@ -220,7 +220,7 @@ impl<'a> UtilizationMeter<'a> {
         machine
     }
 
-    fn node_utilization(&self, report: &LoadTestReport, node: NodeId) -> NodeUtilization {
+    fn node_utilization(&self, report: &RunReport, node: NodeId) -> NodeUtilization {
         let node_sums = self.nodes.get(&node).cloned().unwrap_or_default();
         let outages = self.outages(report, node);
         let down_s: f64 = outages.iter().map(|outage| (outage.until_s - outage.from_s).max(0.0)).sum();
@@ -254,7 +254,7 @@ impl<'a> UtilizationMeter<'a> {
 
     /// Returns the start and end of each failure in which the node could not run jobs, clipped to the period. A node
     /// that is partitioned from its peers still runs jobs.
-    fn outages(&self, report: &LoadTestReport, node: NodeId) -> Vec<Outage> {
+    fn outages(&self, report: &RunReport, node: NodeId) -> Vec<Outage> {
         let mut outages = Vec::new();
         for failure in report.failures.iter().filter(|failure| failure.node == node && !failure.is_partition()) {
             let end_s = failure.active_again_s.unwrap_or(self.period_end_s);
@@ -289,7 +289,7 @@ impl<'a> UtilizationMeter<'a> {
     }
 
     /// Whether all clients reached the node without a real network.
-    fn is_local(&self, report: &LoadTestReport, node: NodeId) -> bool {
+    fn is_local(&self, report: &RunReport, node: NodeId) -> bool {
         let was_started_by_demo = report.run.attached.is_empty();
         let local_nodes = &self.manifest.processors.local_nodes;
         // In a merged run, other machines reach this computer's nodes over the network. Such a run counts as local only

@@ -82,13 +82,13 @@ fn caveats(run: &RunReport) -> BTreeSet<String> {
     if MeasuredLoad::of(run).follows_rate {
         phrases.insert("the throughput shows --rate and not the capacity".to_owned());
     }
-    if run.additions.replicas.are_different() {
+    if run.replicas.are_different() {
         phrases.insert("the replicas differed".to_owned());
     }
     if run.run.partial {
         phrases.insert("interrupted".to_owned());
     }
-    phrases.extend(run.additions.warnings.iter().map(|warning| warning.replace("; hint: ", "; ")));
+    phrases.extend(run.warnings.iter().map(|warning| warning.replace("; hint: ", "; ")));
     phrases
 }
 

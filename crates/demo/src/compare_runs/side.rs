@@ -68,6 +68,6 @@ impl Side {
     }
 
     pub(super) fn conditions(&self) -> Vec<&ConditionList> {
-        self.runs.iter().map(|run| &run.additions.effective_conditions).collect()
+        self.runs.iter().map(|run| &run.effective_conditions).collect()
     }
 }

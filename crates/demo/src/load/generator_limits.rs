@@ -17,8 +17,6 @@ use serde::{Deserialize, Serialize};
 use sysinfo::System;
 use tokio::task::JoinHandle;
 
-use crate::static_text;
-
 /// The name of the [`GeneratorLimitHit`] for a machine whose records did not arrive.
 const MACHINE_LOST: &str = "machine_lost";
 /// Maximum number of requests in flight in the open-loop model, unless there are more clients. It bounds the memory
@@ -42,9 +40,7 @@ const MAX_PAUSES: usize = 10_000;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GeneratorLimitHit {
     /// `in_flight`, `open_files`, `verification`, `paused` or `machine_lost`.
-    // The full path to `str` keeps Serde from borrowing the field from its input.
-    #[serde(deserialize_with = "static_text::deserialize")]
-    pub(crate) name: &'static core::primitive::str,
+    pub(crate) name: String,
     /// The limit's value: a number of requests, files or threads, or for `paused` the shortest pause that counts, in
     /// milliseconds. Zero for `machine_lost`.
     pub(crate) limit: u64,
@@ -67,7 +63,7 @@ impl GeneratorLimitHit {
             "The load generator reached its limit of {limit} requests in flight, and sent {delayed} late or not at \
              all. {next_step}"
         );
-        GeneratorLimitHit { name: "in_flight", limit: limit.into(), requests: Some(delayed), message }
+        GeneratorLimitHit { name: "in_flight".to_owned(), limit: limit.into(), requests: Some(delayed), message }
     }
 
     /// Describes clients that waited for the verification queue, for `fraction` of their time.
@@ -77,13 +73,13 @@ impl GeneratorLimitHit {
              Use --verify N or --verify none.",
             fraction * 100.0
         );
-        GeneratorLimitHit { name: "verification", limit: threads as u64, requests: None, message }
+        GeneratorLimitHit { name: "verification".to_owned(), limit: threads as u64, requests: None, message }
     }
 
     /// Describes one of several machines whose records did not arrive.
     pub(crate) fn machine_lost(machine: &str, cause: &str) -> GeneratorLimitHit {
         let message = format!("The requests of machine {machine} are missing from this report: {cause}.");
-        GeneratorLimitHit { name: MACHINE_LOST, limit: 0, requests: None, message }
+        GeneratorLimitHit { name: MACHINE_LOST.to_owned(), limit: 0, requests: None, message }
     }
 
     /// Returns whether this limit slowed the load down. A lost machine only means that records are missing.
@@ -97,7 +93,7 @@ impl GeneratorLimitHit {
              The results include the effects. Repeat the run.",
             total.as_secs_f64()
         );
-        GeneratorLimitHit { name: "paused", limit: MIN_PAUSE.as_millis() as u64, requests: None, message }
+        GeneratorLimitHit { name: "paused".to_owned(), limit: MIN_PAUSE.as_millis() as u64, requests: None, message }
     }
 
     fn open_files(limit: u64) -> GeneratorLimitHit {
@@ -105,7 +101,7 @@ impl GeneratorLimitHit {
             "The load generator reached its limit of {limit} open files, so some connections failed. Raise the limit \
              ({OPEN_FILE_LIMIT_SETTING}) or use fewer clients."
         );
-        GeneratorLimitHit { name: "open_files", limit, requests: None, message }
+        GeneratorLimitHit { name: "open_files".to_owned(), limit, requests: None, message }
     }
 }
 
@@ -253,7 +249,7 @@ mod tests {
             (Hit::open_files(200), "open_files", 200, "200 open files"),
             (Hit::machine_lost("b", "killed"), "machine_lost", 0, "machine b are missing from this report: killed"),
         ] {
-            assert_eq!((hit.name, hit.limit), (name, limit));
+            assert_eq!((hit.name.as_str(), hit.limit), (name, limit));
             assert!(hit.message.contains(text), "{hit:?}");
             assert_eq!(hit.requests, (name == "in_flight").then_some(7));
             assert_eq!(hit.limits_load(), name != "machine_lost");

@@ -11,13 +11,12 @@ use sysinfo::System;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::node_stats::ResourceUsage;
-use crate::static_text;
 
 pub(crate) fn host_info() -> HostMachineSpecs {
     let mut system = System::new();
     system.refresh_memory();
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    HostMachineSpecs { cores, memory_bytes: system.total_memory(), os: std::env::consts::OS }
+    HostMachineSpecs { cores, memory_bytes: system.total_memory(), os: std::env::consts::OS.to_owned() }
 }
 
 /// Measures this process's resource usage from a starting point.
@@ -56,9 +55,7 @@ pub struct HostMachineSpecs {
     pub(crate) cores: usize,
     /// Total memory in bytes.
     pub(crate) memory_bytes: u64,
-    // The full path to `str` keeps Serde from borrowing the field from its input.
-    #[serde(deserialize_with = "static_text::deserialize")]
-    pub(crate) os: &'static core::primitive::str,
+    pub(crate) os: String,
 }
 
 #[cfg(test)]

@@ -193,7 +193,7 @@ impl<'a> Part<'a> {
         let mut has_lost_contact = false;
         let is_single_run = original_runs.is_empty();
         if is_single_run {
-            let report = report_of(record).base;
+            let report = report_of(record);
             has_lost_contact = !report.connection_losses.is_empty();
             original_runs.push(MergedRunSummary {
                 id: report.run.id,
@@ -406,7 +406,7 @@ fn merge_manifests(parts: &[Part<'_>], merged_from: Vec<MergedRunSummary>, id: &
     let earliest = parts.iter().min_by_key(|part| part.start_ms()).unwrap_or(&parts[0]);
     let lists: Vec<ConditionList> = manifests(parts).map(ConditionList::of).collect();
     RunManifest {
-        tool: ToolVersion { profile: first.tool.profile, ..ToolVersion::current() },
+        tool: ToolVersion { profile: first.tool.profile.clone(), ..ToolVersion::current() },
         host: busiest.record.manifest.host.clone(),
         demo_process: busiest.record.manifest.demo_process.clone(),
         processors: busiest.shifted_processor_usage(),
@@ -436,7 +436,7 @@ fn merge_settings(parts: &[Part<'_>], id: &str, start_ms: u64) -> LoadTestSettin
     LoadTestSettings {
         id: id.to_owned(),
         started_unix_ms: start_ms,
-        model: if rate.is_some() { "open" } else { "closed" },
+        model: if rate.is_some() { "open".to_owned() } else { "closed".to_owned() },
         rate,
         clients: manifests(parts).map(|manifest| manifest.run.clients).fold(0, u32::saturating_add),
         // Zero means that there is no fixed number, as in a run with a `--duration`.

@@ -15,7 +15,7 @@ use hdrhistogram::serialization::Deserializer;
 use hdrhistogram::serialization::interval_log::{IntervalLogHistogram, IntervalLogIterator, LogEntry};
 use image_cloud_protocol::id::NodeId;
 
-use crate::analyze::report::LoadTestReport;
+use crate::analyze::report::RunReport;
 use crate::load::request_record::{LoadRequestKind, LoadRequestOutcome, LoadRequestRecord};
 use crate::record::request_csv::RequestSource;
 use crate::record::run_record::RecordedRunError;
@@ -64,7 +64,7 @@ struct EstimatedRequest {
 
 impl HistogramRequests {
     /// Reads the interval log at `path`, and checks that it agrees with the report.
-    pub fn read(path: &Path, report: &LoadTestReport) -> Result<HistogramRequests, RecordedRunError> {
+    pub fn read(path: &Path, report: &RunReport) -> Result<HistogramRequests, RecordedRunError> {
         let log = fs::read(path).map_err(|error| RecordedRunError::from_io(path, error))?;
         // The report's timeline gives each second's failed requests, and the log adds the successful ones.
         let mut seconds: BTreeMap<u64, Second> =

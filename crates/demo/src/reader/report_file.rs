@@ -16,7 +16,7 @@ use serde_json::Value;
 
 use super::histogram_requests::HistogramRequests;
 use crate::analyze::failure::{NodeFailureReport, NodeUnavailabilityKind};
-use crate::analyze::report::{LoadTestReport, ReportAdditions, RunReport};
+use crate::analyze::report::RunReport;
 use crate::analyze::statistics::LatencyDistribution;
 use crate::cluster::history::{ClusterObservations, Silence, confirmed_by};
 use crate::record::manifest::RunManifest;
@@ -61,16 +61,14 @@ pub(crate) fn parse_report(mut json: Value) -> Result<RunReport, serde_json::Err
         }
     }
 
-    // One JSON object holds both the original fields of a report and those that later releases added.
-    let additions = ReportAdditions::deserialize(&json)?;
-    let base = LoadTestReport::deserialize(json)?;
-    if !has_plausible_times(&base) {
+    let report = RunReport::deserialize(json)?;
+    if !has_plausible_times(&report) {
         return Err(Error::custom("a time is out of range"));
     }
-    Ok(RunReport::new(base, additions))
+    Ok(report.with_derived_conditions())
 }
 
-fn has_plausible_times(report: &LoadTestReport) -> bool {
+fn has_plausible_times(report: &RunReport) -> bool {
     is_plausible_span(report.run.started_unix_ms, report.totals.duration_s)
         && report.merged_from.iter().all(|part| is_plausible_span(part.started_unix_ms, part.duration_s))
         && report.timeline.iter().all(|second| second.t <= MAX_DURATION.as_secs())
@@ -87,8 +85,8 @@ pub(super) fn to_record(directory: &Path, report: RunReport) -> Result<RunRecord
     let (mut events, mut events_error) = read_events(directory, expected_checksum);
     // The analysis finds failures in the events and in the silences, which are periods in which a node did not respond.
     // A reported failure that has no event is therefore preserved as a silence.
-    let unrecorded_failures = failures_without_event(&report.base, &events);
-    let silences = collect_silences(&report.base, &unrecorded_failures);
+    let unrecorded_failures = failures_without_event(&report, &events);
+    let silences = collect_silences(&report, &unrecorded_failures);
     let lacks_expected_event = unrecorded_failures.into_iter().any(should_have_event);
     if events_error.is_none() && lacks_expected_event {
         let why = format!("it lacks a failure from {REPORT_FILE}");
@@ -99,22 +97,20 @@ pub(super) fn to_record(directory: &Path, report: RunReport) -> Result<RunRecord
     if let Some(error) = &events_error {
         warnings.push(describe_damaged_events(error));
     }
-    if let Some(warning) = missing_manifest_warning(directory, &report.base) {
+    if let Some(warning) = missing_manifest_warning(directory, &report) {
         warnings.push(warning);
     }
-    let requests = read_requests(directory, &report.base, &mut warnings)?;
-    add_missing_elections(&report.base, &mut events);
+    let requests = read_requests(directory, &report, &mut warnings)?;
+    add_missing_elections(&report, &mut events);
 
-    let has_gaps = events_error.is_some() || report.base.has_gaps_in_events;
+    let has_gaps = events_error.is_some() || report.has_gaps_in_events;
     let manifest = to_manifest(report, silences, has_gaps);
     Ok(RunRecord { directory: directory.to_owned(), manifest, events, requests, warnings })
 }
 
 /// Reconstructs a run's manifest. `has_gaps` says whether some of the nodes' events are missing.
-fn to_manifest(full_report: RunReport, silences: Vec<Silence>, has_gaps: bool) -> RunManifest {
-    let RunReport { base: report, additions } = full_report;
-    let LoadTestReport { tool, host, run, conditions, nodes, node_load, clocks, generator_limits, mut notes, .. } =
-        report;
+fn to_manifest(report: RunReport, silences: Vec<Silence>, has_gaps: bool) -> RunManifest {
+    let RunReport { tool, host, run, conditions, nodes, node_load, clocks, generator_limits, mut notes, .. } = report;
     // A report repeats the load generator's limits in its notes, but a manifest does not.
     notes.retain(|note| !generator_limits.iter().any(|limit| limit.message == *note));
     let has_fixed_count = conditions.duration_s.is_none();
@@ -124,11 +120,11 @@ fn to_manifest(full_report: RunReport, silences: Vec<Silence>, has_gaps: bool) -
         planned: has_fixed_count.then_some(report.totals.planned),
         target_in_flight: has_one_request_per_client.then_some(run.clients),
         images: report.pictures,
-        node_settings: additions.node_settings,
-        inherited_conditions: additions.effective_conditions,
-        warnings: additions.warnings,
-        replicas: additions.replicas,
-        simulated_loads: additions.simulated_loads,
+        node_settings: report.node_settings,
+        inherited_conditions: report.effective_conditions,
+        warnings: report.warnings,
+        replicas: report.replicas,
+        simulated_loads: report.simulated_loads,
         cluster: ClusterObservations { nodes, node_load, clocks, silences, has_gaps, ..ClusterObservations::default() },
         rights: report.rights,
         merged_from: report.merged_from,
@@ -145,25 +141,25 @@ fn to_manifest(full_report: RunReport, silences: Vec<Silence>, has_gaps: bool) -
 }
 
 /// Returns a warning if the run had a manifest, which is gone.
-pub(super) fn missing_manifest_warning(directory: &Path, report: &LoadTestReport) -> Option<String> {
+pub(super) fn missing_manifest_warning(directory: &Path, report: &RunReport) -> Option<String> {
     let path = directory.join(MANIFEST_FILE);
     let is_missing = lists_file(report, MANIFEST_FILE) && directory.is_dir() && !path.exists();
     is_missing.then(|| format!("{} is missing; using {REPORT_FILE} instead", path.display()))
 }
 
-fn lists_file(report: &LoadTestReport, name: &str) -> bool {
+fn lists_file(report: &RunReport, name: &str) -> bool {
     report.files.iter().any(|file| file.ends_with(name))
 }
 
 /// Converts seconds since the start of the run to Unix milliseconds.
-fn unix_ms(report: &LoadTestReport, at_s: f64) -> u64 {
+fn unix_ms(report: &RunReport, at_s: f64) -> u64 {
     let offset_ms = at_s.clamp(-MAX_OFFSET_S, MAX_OFFSET_S) * 1000.0;
     report.run.started_unix_ms.saturating_add_signed(offset_ms.round() as i64)
 }
 
 /// Adds an event for each election that only the report has. With `--attach`, events were recorded from the start of
 /// the load, so they lack the cluster's first election.
-fn add_missing_elections(report: &LoadTestReport, events: &mut Vec<NodeEvent>) {
+fn add_missing_elections(report: &RunReport, events: &mut Vec<NodeEvent>) {
     let election_events = events.iter().filter(|event| matches!(event.what, NodeEventKind::Elected(_)));
     let recorded: BTreeSet<ElectedCoordinator> = election_events.filter_map(confirmed_by).collect();
     for election in &report.elections {
@@ -184,7 +180,7 @@ fn add_missing_elections(report: &LoadTestReport, events: &mut Vec<NodeEvent>) {
 }
 
 /// Returns the report's failures for which the failed node has no event at the time when the failure started.
-fn failures_without_event<'a>(report: &'a LoadTestReport, events: &[NodeEvent]) -> Vec<&'a NodeFailureReport> {
+fn failures_without_event<'a>(report: &'a RunReport, events: &[NodeEvent]) -> Vec<&'a NodeFailureReport> {
     let event_times: BTreeSet<_> = events.iter().map(|event| (event.node, event.at_unix_ms)).collect();
     let has_event =
         |failure: &NodeFailureReport| event_times.contains(&(failure.node, unix_ms(report, failure.from_s)));
@@ -197,7 +193,7 @@ fn should_have_event(failure: &NodeFailureReport) -> bool {
 }
 
 /// Converts `failures` and the report's lost connections to silences: periods in which a node did not respond.
-fn collect_silences(report: &LoadTestReport, failures: &[&NodeFailureReport]) -> Vec<Silence> {
+fn collect_silences(report: &RunReport, failures: &[&NodeFailureReport]) -> Vec<Silence> {
     let mut silences = Vec::new();
     for failure in failures {
         silences.push(silence(report, failure.node, failure.from_s, failure.until_s));
@@ -210,14 +206,14 @@ fn collect_silences(report: &LoadTestReport, failures: &[&NodeFailureReport]) ->
     silences
 }
 
-fn silence(report: &LoadTestReport, node: NodeId, from_s: f64, until_s: Option<f64>) -> Silence {
+fn silence(report: &RunReport, node: NodeId, from_s: f64, until_s: Option<f64>) -> Silence {
     Silence::of_failure(node, unix_ms(report, from_s), until_s.map(|at_s| unix_ms(report, at_s)))
 }
 
 /// Opens `requests.csv`. If it is missing, estimates the requests from the histograms and adds a warning.
 fn read_requests(
     directory: &Path,
-    report: &LoadTestReport,
+    report: &RunReport,
     warnings: &mut Vec<String>,
 ) -> Result<Box<dyn RequestSource>, RecordedRunError> {
     let path = directory.join(request_csv::FILE_NAME);
@@ -244,7 +240,7 @@ fn read_requests(
 }
 
 /// Returns whether the rows add up to the report's request counts and mean latency.
-fn matches_report(csv: &RequestCsv, report: &LoadTestReport) -> bool {
+fn matches_report(csv: &RequestCsv, report: &RunReport) -> bool {
     let mut requests = 0;
     let mut latencies = LatencyDistribution::default();
     for record in csv.records() {

@@ -4,13 +4,13 @@ use image_cloud_protocol::id::NodeId;
 use serde_json::json;
 
 use super::*;
-use crate::analyze::report::LoadTestReport;
+use crate::analyze::report::RunReport;
 use crate::analyze::silences::ConnectionLoss;
 use crate::load::request_record::LoadRequestKind::{Label, Seal};
 use crate::record::run_record::EVENTS_FILE;
 use crate::test_fixtures::{events, manifest, sample_records, success_record, varied_records, write_run};
 
-fn new_run() -> (tempfile::TempDir, LoadTestReport) {
+fn new_run() -> (tempfile::TempDir, RunReport) {
     let directory = tempfile::tempdir().unwrap();
     let report = write_run(directory.path(), manifest(), events(), &sample_records());
     (directory, report)
@@ -35,7 +35,7 @@ fn report_is_a_function_of_the_three_source_files() {
         edit(directory.path(), name, |text| text.replace('\n', "\r\n"));
     }
     let (recomputed, warnings) = read_report(directory.path()).unwrap();
-    assert_eq!((json!(recomputed.base), warnings), (json!(report), vec![]));
+    assert_eq!((json!(recomputed), warnings), (json!(report), vec![]));
 }
 
 #[test]
@@ -50,7 +50,7 @@ fn simulated_loads_are_stored_in_the_record_and_the_report_but_are_no_condition(
         fs::remove_file(directory.path().join(missing_file)).unwrap();
         let report = report_of(&read_run(directory.path()).unwrap());
         assert_eq!(report.story.last().unwrap(), "Simulated and added load at the start: node 2 +0.83.");
-        assert_eq!(report.additions.effective_conditions, plain.additions.effective_conditions);
+        assert_eq!(report.effective_conditions, plain.effective_conditions);
     }
 }
 
@@ -86,10 +86,10 @@ fn run_without_a_manifest_is_read_from_its_report_and_checked_against_it() {
     fs::remove_file(directory.path().join(MANIFEST_FILE)).unwrap();
     let report = report_of(&read_run(directory.path()).unwrap());
     assert_eq!(
-        (report.base.metrics, report.base.failures, report.base.elections),
+        (report.metrics, report.failures, report.elections),
         (original.metrics, original.failures, original.elections)
     );
-    assert!(report.base.notes.last().unwrap().contains("run.json is missing"), "{:?}", report.base.notes);
+    assert!(report.notes.last().unwrap().contains("run.json is missing"), "{:?}", report.notes);
     edit(directory.path(), EVENTS_FILE, |_| String::new());
     let report = report_of(&read_run(directory.path()).unwrap());
     assert!(
@@ -107,7 +107,7 @@ fn run_without_requests_is_estimated_from_its_histograms() {
     fs::remove_file(directory.path().join(request_csv::FILE_NAME)).unwrap();
     let report = report_of(&read_run(directory.path()).unwrap());
     assert!(report.notes[1].contains("requests.csv is missing"), "{:?}", report.notes);
-    let counts = |report: &LoadTestReport| {
+    let counts = |report: &RunReport| {
         Vec::from_iter(report.timeline.iter().map(|second| (second.failed, second.by_node.clone())))
     };
     assert_eq!((counts(&report), &report.errors), (counts(&original), &original.errors));
@@ -151,7 +151,7 @@ fn report_supplies_the_plan_and_the_history_that_the_events_lack() {
     stored.totals.planned = 100;
     stored.connection_losses =
         vec![ConnectionLoss { node: NodeId(3), from_s: 7.0, until_s: Some(9.5), was_running: true }];
-    let run = report_file::to_record(directory.path(), RunReport::from(&stored)).unwrap();
+    let run = report_file::to_record(directory.path(), stored.clone().with_derived_conditions()).unwrap();
     assert_eq!((run.manifest.planned, run.manifest.target_in_flight), (Some(100), Some(50)));
     let failure = run.manifest.cluster.silences[0].map_times(|ms| ms - stored.run.started_unix_ms);
     assert_eq!((failure.node, failure.from_ms, failure.until_ms), (NodeId(1), 2000, Some(4000)));

@@ -15,7 +15,6 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::node_stats::NodeConditions;
 use crate::load::request_plan::OperationMix;
 use crate::load::request_record::LoadRequestKind;
-use crate::static_text;
 
 pub(crate) const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_WARM_UP_S: f64 = 24.0 * 3600.0;
@@ -24,20 +23,21 @@ const MAX_WARM_UP_S: f64 = 24.0 * 3600.0;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ToolVersion {
-    #[serde(deserialize_with = "static_text::deserialize")]
-    pub(crate) name: &'static core::primitive::str,
-    #[serde(deserialize_with = "static_text::deserialize")]
-    pub(crate) version: &'static core::primitive::str,
+    pub(crate) name: String,
+    pub(crate) version: String,
     /// `release build` or `debug build`.
-    #[serde(deserialize_with = "static_text::deserialize")]
-    pub(crate) profile: &'static core::primitive::str,
+    pub(crate) profile: String,
 }
 
 impl ToolVersion {
     /// Describes the running binary.
-    pub(crate) const fn current() -> ToolVersion {
+    pub(crate) fn current() -> ToolVersion {
         let profile = if cfg!(debug_assertions) { "debug build" } else { "release build" };
-        ToolVersion { name: "image-cloud demo", version: env!("CARGO_PKG_VERSION"), profile }
+        ToolVersion {
+            name: "image-cloud demo".to_owned(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            profile: profile.to_owned(),
+        }
     }
 }
 
@@ -52,8 +52,7 @@ pub struct LoadTestSettings {
     pub seed: u64,
     /// `closed`: each client waits for a response before its next request. `open`: requests are sent on a fixed
     /// schedule.
-    #[serde(deserialize_with = "static_text::deserialize")]
-    pub model: &'static core::primitive::str,
+    pub model: String,
     /// Requests per second across all clients, in the open-loop model.
     pub rate: Option<f64>,
     pub clients: u32,
@@ -101,8 +100,7 @@ pub(crate) struct Condition {
 #[serde(default)]
 pub struct InputImageStats {
     pub name: String,
-    #[serde(deserialize_with = "static_text::deserialize")]
-    pub format: &'static core::primitive::str,
+    pub format: String,
     /// Width in pixels, or 0 if unknown.
     pub width: u32,
     /// Height in pixels, or 0 if unknown.

@@ -36,7 +36,7 @@ pub(super) fn elections(report: &RunReport) -> Section {
     let mut has_uncounted_election = false;
     for election in &report.elections {
         let term = election.result.coordinator.term;
-        let messages = report.additions.election_messages.get(&term.0);
+        let messages = report.election_messages.get(&term.0);
         if messages.is_none() {
             has_uncounted_election = true;
         }
@@ -109,11 +109,11 @@ mod tests {
 
     #[test]
     fn ranking_explains_every_order_that_the_loads_do_not() {
-        let mut report = RunReport::from(&sample_report());
-        let standings = &mut report.base.elections[0].result.standings;
+        let mut report = sample_report().with_derived_conditions();
+        let standings = &mut report.elections[0].result.standings;
         standings[1].load = standings[0].load;
         standings[2].load = standings[0].load;
-        let standings = &mut report.base.elections[1].result.standings;
+        let standings = &mut report.elections[1].result.standings;
         standings[2].load = 0.3.into();
         standings[2].last_log.length -= 1;
 
@@ -129,10 +129,10 @@ mod tests {
 
     #[test]
     fn messages_are_summed_by_step_in_the_row_of_their_term() {
-        let mut report = RunReport::from(&sample_report());
+        let mut report = sample_report().with_derived_conditions();
         let counts = [("load_query", 1), ("load_response", 2), ("ok", 4), ("vote_request", 8), ("coordinator", 16)];
-        report.additions.election_messages.insert(2, counts.map(|(name, count)| (name.to_owned(), count)).into());
-        report.base.elections[1].result.handed_over_to = Some(NodeId(3));
+        report.election_messages.insert(2, counts.map(|(name, count)| (name.to_owned(), count)).into());
+        report.elections[1].result.handed_over_to = Some(NodeId(3));
         let expected = ["nodes 2, 3 (2 of 3) 23.4 ms 31 3", "2.18 s 4 8 16", "node 2, then node 3"];
         assert_phrases(&elections(&report).to_text(), &expected);
     }

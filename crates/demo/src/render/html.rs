@@ -3,7 +3,7 @@
 
 use crate::analyze::majority::explain_client_decisions;
 use crate::analyze::narrative::HEADLINE_SENTENCES;
-use crate::analyze::report::{LoadTestReport, RunReport};
+use crate::analyze::report::RunReport;
 use crate::format::format_thousands;
 use crate::record::condition_list::catalog::Topic;
 pub(crate) use crate::render::chart::escape;
@@ -51,7 +51,7 @@ pub fn render_run_report(report: &RunReport) -> String {
     let header = page::Header {
         title: "Image Cloud stress test",
         started_unix_ms: report.run.started_unix_ms,
-        command: report.additions.command.as_deref(),
+        command: report.command.as_deref(),
         subtitle: &subtitle(report),
     };
     page::render_page(&header, &html.concat())
@@ -59,7 +59,7 @@ pub fn render_run_report(report: &RunReport) -> String {
 
 /// Lists the conditions that matter most when comparing runs.
 fn subtitle(report: &RunReport) -> String {
-    let list = &report.additions.effective_conditions;
+    let list = &report.effective_conditions;
     let mut parts = [Topic::Load, Topic::Cluster, Topic::Failures].map(|topic| describe_topic(list, topic)).concat();
     parts.push(list.describe_builds());
     parts.join(" · ")
@@ -83,7 +83,7 @@ fn overview(report: &RunReport, timeline: &RunTimeline<'_>) -> String {
     summary_sentences.extend(details);
     let replicas = describe_replicas(report).map(|text| format!("Replicas: {text}"));
     summary_sentences.extend(&replicas);
-    summary_sentences.extend(&report.additions.warnings);
+    summary_sentences.extend(&report.warnings);
     let without_hint_labels = summary_sentences.iter().map(|text| text.replace("; hint: ", "; "));
     // A no-break space keeps each number on the same line as its unit.
     let sentences = without_hint_labels.map(|text| text.replace(" ms", "\u{a0}ms"));
@@ -98,8 +98,8 @@ fn overview(report: &RunReport, timeline: &RunTimeline<'_>) -> String {
 }
 
 /// Renders the counts that the text report states in its summary.
-fn totals_html(report: &LoadTestReport) -> String {
-    let LoadTestReport { totals, load_balancing, .. } = report;
+fn totals_html(report: &RunReport) -> String {
+    let RunReport { totals, load_balancing, .. } = report;
     let decisions = &load_balancing.decisions;
     let facts = page::facts(&[
         ("Duration", format!("{:.2} s", totals.duration_s)),
@@ -120,7 +120,7 @@ fn totals_html(report: &LoadTestReport) -> String {
 
 fn conditions_html(report: &RunReport) -> String {
     let mut facts = vec![("run", report.run.id.clone())];
-    for condition in report.additions.effective_conditions.notable() {
+    for condition in report.effective_conditions.notable() {
         facts.push((&condition.name, condition.text().to_owned()));
     }
     let caveat = describe_not_reproduced(report).map(|text| page::note(&text));
@@ -128,7 +128,7 @@ fn conditions_html(report: &RunReport) -> String {
 }
 
 /// Renders links to the run's other files.
-fn related_files(report: &LoadTestReport) -> String {
+fn related_files(report: &RunReport) -> String {
     let names = report.files.iter().filter_map(|path| path.rsplit(std::path::is_separator).next());
     let mut links: Vec<String> =
         names.filter(|name| *name != "report.html").map(|name| page::link(name, name)).collect();
@@ -179,7 +179,7 @@ mod tests {
             *text = hostile.to_owned();
         }
         report.errors.insert(hostile.to_owned(), 1);
-        let page = render_run_report(&RunReport::from(&report));
+        let page = render_run_report(&report.clone().with_derived_conditions());
         assert!(!page.contains("http://") && !page.contains("https://"), "the page should not reference the network");
         assert!(!page.contains("<b>"), "untrusted text became markup");
         assert_eq!((page.matches("<script").count(), page.matches("</script>").count()), (1, 1));
@@ -190,7 +190,7 @@ mod tests {
 
     #[test]
     fn page_leads_with_headline_numbers_then_timeline() {
-        let page = render_run_report(&RunReport::from(&sample_report()));
+        let page = render_run_report(&sample_report().with_derived_conditions());
         let mut rest = page.split_once("<body>").unwrap().1;
         for expected in [
             "2026-11-21 03:00:00 UTC",
@@ -223,7 +223,7 @@ mod tests {
     fn retries_without_an_error_are_explained() {
         let mut report = sample_report();
         report.attempts.failed_by_reason.insert("cancelled".to_owned(), 105);
-        let page = render_run_report(&RunReport::from(&report));
+        let page = render_run_report(&report.clone().with_derived_conditions());
         for expected in ["Failed attempts</dt><dd>2<", "Cancelled attempts</dt><dd>105<", "is not an error"] {
             assert!(page.contains(expected), "{expected:?} is missing in\n{page}");
         }
@@ -231,7 +231,7 @@ mod tests {
 
     #[test]
     fn run_without_requests_renders() {
-        assert!(!render_run_report(&RunReport::from(&build_report(&[], &[], &[], None))).contains("NaN"));
+        assert!(!render_run_report(&build_report(&[], &[], &[], None).with_derived_conditions()).contains("NaN"));
     }
 
     #[test]
@@ -257,7 +257,7 @@ mod tests {
             };
             report.failures = times().map(failure).collect();
             report.elections = times().map(|at_s| Election { at_s, ..report.elections[0].clone() }).collect();
-            let page = render_run_report(&RunReport::from(&report));
+            let page = render_run_report(&report.clone().with_derived_conditions());
             assert!(page.len() < 2_000_000, "{} bytes", page.len());
             assert!(page.contains("Each column covers 8 s"));
             assert_eq!(page.contains("Showing the first 100 of 900 rows."), count == 900);
@@ -266,8 +266,8 @@ mod tests {
 
     #[test]
     fn summary_shows_a_hint_without_its_label() {
-        let mut report = RunReport::from(&sample_report());
-        report.additions.warnings.push("too short; hint: send more".to_owned());
+        let mut report = sample_report().with_derived_conditions();
+        report.warnings.push("too short; hint: send more".to_owned());
         assert!(render_run_report(&report).contains("too short; send more"));
     }
 }

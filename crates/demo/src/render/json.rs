@@ -16,7 +16,7 @@ mod tests {
     #[test]
     fn metrics_block_has_stable_field_names() {
         let value: serde_json::Value =
-            serde_json::from_str(&render_run_report(&RunReport::from(&sample_report()))).unwrap();
+            serde_json::from_str(&render_run_report(&sample_report().with_derived_conditions())).unwrap();
         let keys = |value: &serde_json::Value| {
             let mut keys: Vec<String> = value.as_object().unwrap().keys().cloned().collect();
             keys.sort();

@@ -63,9 +63,8 @@ fn describe_failures(list: &ConditionList) -> String {
 
 /// Names the conditions that the report's command does not reproduce, if there are any.
 pub(super) fn describe_not_reproduced(report: &RunReport) -> Option<String> {
-    let list = &report.additions.effective_conditions;
-    let mut conditions: Vec<&Condition> =
-        report.additions.not_reproduced.iter().filter_map(|name| list.get(name)).collect();
+    let list = &report.effective_conditions;
+    let mut conditions: Vec<&Condition> = report.not_reproduced.iter().filter_map(|name| list.get(name)).collect();
     conditions.extend(list.notable().find(|condition| condition.name == "CPU quota" && condition.value.is_some()));
     let texts: Vec<String> =
         conditions.iter().map(|condition| format!("{} ({})", condition.name, condition.text())).collect();

@@ -13,7 +13,7 @@ use super::table::{Block, Cell, Section, Table};
 use crate::analyze::balance::{NodeShare, format_share, node_shares};
 use crate::analyze::failure::{NodeFailureReport, NodeRole};
 use crate::analyze::narrative::{PERIOD_METRIC_NAMES, format_failover, period_metrics, period_name};
-use crate::analyze::report::{LoadTestReport, ThresholdResult};
+use crate::analyze::report::{RunReport, ThresholdResult};
 use crate::analyze::silences::ConnectionLoss;
 use crate::analyze::statistics::LatencySummary;
 use crate::cluster::clock_offset::NodeClock;
@@ -34,8 +34,8 @@ const UNKNOWN: &str = "unknown";
 const TAIL_FRACTIONS: [(&str, f64); 5] = [("p50", 0.5), ("p90", 0.1), ("p95", 0.05), ("p99", 0.01), ("p99.9", 0.001)];
 const MIN_TAIL_SAMPLES: f64 = 10.0;
 
-pub(super) fn results(report: &LoadTestReport) -> Section {
-    let LoadTestReport { totals, attempts, verification, .. } = report;
+pub(super) fn results(report: &RunReport) -> Section {
+    let RunReport { totals, attempts, verification, .. } = report;
     let cancelled = attempts.failed_by_reason.get(CANCELLED).copied().unwrap_or(0);
     let failed_or_cancelled = attempts.failed_by_reason.values().copied().fold(0, u64::saturating_add);
     let facts = vec![
@@ -70,7 +70,7 @@ pub(super) fn results(report: &LoadTestReport) -> Section {
     section_with_note("Results", Some(Block::Facts(facts)), note)
 }
 
-pub(super) fn merged_runs(report: &LoadTestReport) -> Section {
+pub(super) fn merged_runs(report: &RunReport) -> Section {
     let labels = headline_tiles(&report.metrics).map(|tile| tile.label);
     let rows = report.merged_from.iter().map(|run| merged_run_row(run, report.run.started_unix_ms));
     let table = Table::new(["Run", "Start", "Duration", "Clients", "Requests"].into_iter().chain(labels));
@@ -103,7 +103,7 @@ pub(crate) fn format_threshold_value(threshold: &ThresholdResult) -> String {
     }
 }
 
-pub(super) fn thresholds(report: &LoadTestReport) -> Section {
+pub(super) fn thresholds(report: &RunReport) -> Section {
     let rows = report.thresholds.iter().map(threshold_row);
     let table = Table::new(["Result", "Threshold", "Value"]).left_aligned_columns([0, 1]).into_block_with_rows(rows);
     Section { title: "Thresholds", blocks: table.into_iter().collect() }
@@ -136,7 +136,7 @@ pub(crate) fn format_rights_summary(rights: &ViewReconciliationTotals) -> String
     )
 }
 
-pub(super) fn permissions(report: &LoadTestReport) -> Section {
+pub(super) fn permissions(report: &RunReport) -> Section {
     let title = "Permissions";
     let Some(totals) = &report.rights else { return Section { title, blocks: Vec::new() } };
     let counts = [
@@ -159,7 +159,7 @@ pub(super) fn permissions(report: &LoadTestReport) -> Section {
     Section { title, blocks }
 }
 
-pub(super) fn latencies(report: &LoadTestReport) -> Section {
+pub(super) fn latencies(report: &RunReport) -> Section {
     let mut rows = vec![latency_row("successful", &report.all_latencies())];
     if report.by_operation.len() > 1 {
         for (name, latencies) in &report.by_operation {
@@ -217,13 +217,13 @@ fn unreliable_percentiles_note(samples: u64) -> String {
     format!(" Unreliable (fewer than 10 samples above): {}.", names.join(", "))
 }
 
-pub(super) fn job_time(report: &LoadTestReport) -> Section {
+pub(super) fn job_time(report: &RunReport) -> Section {
     let note = "Placement: until the successful upload started, including earlier attempts. Transfer: the upload and \
                 the download. Queue: waiting for a worker. Work: on the worker.";
     section_with_note("Time per request", job_time_table(report), note)
 }
 
-fn job_time_table(report: &LoadTestReport) -> Option<Block> {
+fn job_time_table(report: &RunReport) -> Option<Block> {
     let time = report.concurrency.as_ref()?.job_time.as_ref()?;
     let stages = [
         ("Placement", time.placement_ms),
@@ -237,7 +237,7 @@ fn job_time_table(report: &LoadTestReport) -> Option<Block> {
     Table::new(["Stage", "Mean (ms)", "Share"]).into_block_with_rows(rows)
 }
 
-pub(super) fn errors(report: &LoadTestReport) -> Section {
+pub(super) fn errors(report: &RunReport) -> Section {
     let title = "Errors";
     let failed_attempts = &report.attempts.failed_by_reason;
     let reasons: BTreeSet<&String> =
@@ -255,7 +255,7 @@ pub(super) fn errors(report: &LoadTestReport) -> Section {
     Section { title, blocks: vec![Block::Table(table), Block::List(report.error_examples.clone())] }
 }
 
-pub(super) fn images(report: &LoadTestReport) -> Section {
+pub(super) fn images(report: &RunReport) -> Section {
     let rows = report.pictures.iter().map(image_row);
     let table = Table::new(["Image", "Format", "Pixels", "Size", "Responses", "Mean output"])
         .max_rows(20)
@@ -275,12 +275,12 @@ fn image_row(image: &InputImageStats) -> [String; 6] {
     ]
 }
 
-pub(super) fn failures(report: &LoadTestReport) -> Section {
+pub(super) fn failures(report: &RunReport) -> Section {
     let tables = [failure_table(report), connection_loss_table(report), period_table(report)];
     Section { title: "Failures and recoveries", blocks: tables.into_iter().flatten().collect() }
 }
 
-fn failure_table(report: &LoadTestReport) -> Option<Block> {
+fn failure_table(report: &RunReport) -> Option<Block> {
     let headers = [
         "Time",
         "Event",
@@ -348,7 +348,7 @@ fn describe_state_sync(failure: &NodeFailureReport) -> Option<String> {
     Some(format!("{entries}{source} in {} ms", recovery.took_ms))
 }
 
-fn connection_loss_table(report: &LoadTestReport) -> Option<Block> {
+fn connection_loss_table(report: &RunReport) -> Option<Block> {
     let rows = report.connection_losses.iter().map(connection_loss_row);
     Table::new(["Time", "No contact with", "For", "Node's state"])
         .left_aligned_columns([0, 1, 3])
@@ -366,7 +366,7 @@ fn connection_loss_row(loss: &ConnectionLoss) -> [String; 4] {
 }
 
 /// Compares normal operation with each failure.
-fn period_table(report: &LoadTestReport) -> Option<Block> {
+fn period_table(report: &RunReport) -> Option<Block> {
     let capitalized_names = PERIOD_METRIC_NAMES.map(|name| name[..1].to_uppercase() + &name[1..]);
     let mut headers = vec!["Period".to_owned()];
     headers.extend(capitalized_names);
@@ -380,7 +380,7 @@ fn period_table(report: &LoadTestReport) -> Option<Block> {
     Table::new(headers).into_block_with_rows(rows)
 }
 
-pub(super) fn nodes(report: &LoadTestReport) -> Section {
+pub(super) fn nodes(report: &RunReport) -> Section {
     let is_attached = !report.run.attached.is_empty();
     let mut headers = vec![
         "Node",
@@ -424,7 +424,7 @@ pub(super) fn nodes(report: &LoadTestReport) -> Section {
     section
 }
 
-fn node_row(report: &LoadTestReport, row: &NodeReportRow, share: &NodeShare) -> Vec<Cell> {
+fn node_row(report: &RunReport, row: &NodeReportRow, share: &NodeShare) -> Vec<Cell> {
     let conditions = report.conditions.nodes.iter().find(|conditions| conditions.node == row.node);
     let delay_ms = conditions.and_then(|conditions| conditions.delay_ms);
     let name = format!("node {}", row.node);
@@ -468,7 +468,7 @@ fn node_row(report: &LoadTestReport, row: &NodeReportRow, share: &NodeShare) -> 
 }
 
 /// Lists the addresses and clocks of an attached cluster.
-fn address_table(report: &LoadTestReport) -> Option<Block> {
+fn address_table(report: &RunReport) -> Option<Block> {
     let mut rows = Vec::new();
     for row in &report.nodes {
         let clock = report.clocks.iter().find(|clock| clock.node == row.node).map(format_clock);
@@ -489,7 +489,7 @@ fn format_clock(&NodeClock { offset_ms, error_ms, .. }: &NodeClock) -> String {
     format!("{offset} (±{} ms)", format_thousands(error_ms))
 }
 
-pub(super) fn notes(report: &LoadTestReport) -> Section {
+pub(super) fn notes(report: &RunReport) -> Section {
     let notes = report.notes.iter().map(|note| note.replace("; hint: ", "; ")).collect();
     Section { title: "Notes", blocks: vec![Block::List(notes)] }
 }

@@ -5,7 +5,7 @@ use image_cloud_client::observe::describe_events::format_nodes;
 use crate::analyze::balance::{describe_balance, describe_simulated_loads};
 use crate::analyze::majority::explain_client_decisions;
 use crate::analyze::narrative::{self, HistoryLimits};
-use crate::analyze::report::{LoadTestReport, RunReport};
+use crate::analyze::report::RunReport;
 use crate::cluster::replica_comparison::ReplicaVerdict;
 use crate::console::terminal::TerminalTextStyle::{Bad, Bold, Good};
 use crate::console::terminal::{ColorMode, TerminalTextStyle, paint};
@@ -41,7 +41,7 @@ fn render_with_limits(report: &RunReport, limits: HistoryLimits, all_recovered: 
     text += &row("Balancing", Bold, &balancing_paragraphs(report), color);
     text += &row("Failures", Bold, &narrative::history_sentences(report, limits), color);
     if let Some(replicas) = describe_replicas(report) {
-        let style = if report.additions.replicas.are_different() { Bad } else { Bold };
+        let style = if report.replicas.are_different() { Bad } else { Bold };
         text += &row("Replicas", style, &[replicas], color);
     }
     text += &row("Limit", Bold, &limit_paragraphs(report), color);
@@ -60,7 +60,7 @@ fn render_with_limits(report: &RunReport, limits: HistoryLimits, all_recovered: 
     }
 
     let mut warnings: Vec<String> = narrative::warnings(report).collect();
-    warnings.extend(report.additions.warnings.iter().cloned());
+    warnings.extend(report.warnings.iter().cloned());
     if !all_recovered {
         warnings.push("Not all nodes had recovered by the end of the run.".to_owned());
     }
@@ -86,7 +86,7 @@ fn row(label: &str, style: TerminalTextStyle, paragraphs: &[String], color: Colo
     text
 }
 
-fn describe_requests(report: &LoadTestReport) -> Option<String> {
+fn describe_requests(report: &RunReport) -> Option<String> {
     // The story is the run's summary in sentences, of which the first states the overall outcome.
     let mut outcome = report.story.first()?.clone();
     if report.totals.failed > 0 {
@@ -103,7 +103,7 @@ fn describe_requests(report: &LoadTestReport) -> Option<String> {
 
 /// Completes the label "Replicas". Returns `None` for a run of an older release, which did not compare its nodes.
 pub(super) fn describe_replicas(report: &RunReport) -> Option<String> {
-    let replicas = &report.additions.replicas;
+    let replicas = &report.replicas;
     let verdict = match replicas.result {
         ReplicaVerdict::Equal => "equal",
         ReplicaVerdict::Different => "DIFFERENT",
@@ -118,7 +118,7 @@ pub(super) fn describe_replicas(report: &RunReport) -> Option<String> {
 }
 
 fn why_not_compared(report: &RunReport) -> Option<String> {
-    let reason = match report.additions.replicas.other_nodes.as_slice() {
+    let reason = match report.replicas.other_nodes.as_slice() {
         [] if !report.run.attached.is_empty() => "run `client hash` on the attached cluster",
         [] if !report.merged_from.is_empty() => "see each run's own report",
         [] if report.run.partial => "the run was interrupted",
@@ -139,12 +139,12 @@ fn balancing_paragraphs(report: &RunReport) -> Vec<String> {
         explain_client_decisions(report)
     )];
     paragraphs.extend(describe_balance(report));
-    paragraphs.extend(describe_simulated_loads(&report.additions.simulated_loads));
+    paragraphs.extend(describe_simulated_loads(&report.simulated_loads));
     paragraphs
 }
 
 /// Explains what limited the throughput, and lists any limits that the load generator itself reached.
-fn limit_paragraphs(report: &LoadTestReport) -> Vec<String> {
+fn limit_paragraphs(report: &RunReport) -> Vec<String> {
     let mut paragraphs = Vec::new();
     if let Some(concurrency) = &report.concurrency {
         paragraphs.push(concurrency.explanation.clone());
@@ -171,7 +171,7 @@ mod tests {
             report.failures = vec![report.failures[0].clone(); failures];
             report.files = vec!["runs/20261121-031446-7f3a/report.html".to_owned()];
             report.story = narrative::summarize(&report);
-            let screen = render_run_summary(&RunReport::from(&report), true, ColorMode::Off);
+            let screen = render_run_summary(&report.clone().with_derived_conditions(), true, ColorMode::Off);
             let words = screen.split_whitespace().collect::<Vec<_>>().join(" ");
             for expected in
                 ["P95", "60 of 61", "decisions", "lowest load", "state sync", "FAIL success_rate", &report.files[0]]
@@ -182,7 +182,10 @@ mod tests {
                 screen.lines().count() <= MAX_LINES && screen.lines().all(|line| line.chars().count() <= 80),
                 "{screen}"
             );
-            assert!(render_run_summary(&RunReport::from(&report), true, ColorMode::On).contains("\u{1b}[1;31mFAIL"));
+            assert!(
+                render_run_summary(&report.clone().with_derived_conditions(), true, ColorMode::On)
+                    .contains("\u{1b}[1;31mFAIL")
+            );
         }
     }
 
@@ -206,7 +209,7 @@ mod tests {
                     planned.push(node);
                 }
             }
-            let screen = render_run_summary(&RunReport::from(&report), true, ColorMode::Off);
+            let screen = render_run_summary(&report.clone().with_derived_conditions(), true, ColorMode::Off);
             for (position, node) in planned.iter().enumerate() {
                 // The scenario has two failures, which get whole sentences.
                 let phrase =

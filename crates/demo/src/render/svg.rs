@@ -12,7 +12,7 @@ use image_cloud_protocol::id::NodeId;
 use crate::analyze::chart_column::Column;
 use crate::analyze::columns::chart_columns;
 use crate::analyze::failure::NodeFailureReport;
-use crate::analyze::report::{LoadTestReport, RunReport};
+use crate::analyze::report::RunReport;
 use crate::format::format_count;
 use crate::render::chart::{self, Canvas, Fill, Panel, Point, Scale, Stroke, format_tick, round_up};
 
@@ -59,7 +59,7 @@ pub(crate) fn node_color(position: usize) -> &'static str {
 
 /// Draws the charts that share the run's time axis.
 pub(crate) struct RunTimeline<'a> {
-    report: &'a LoadTestReport,
+    report: &'a RunReport,
     /// The end of the time axis, in seconds since the start of the load.
     end_s: f64,
     /// Each column is drawn as one bar, and as one point of each latency curve.
@@ -79,7 +79,7 @@ struct Lane {
 
 impl<'a> RunTimeline<'a> {
     pub(crate) fn new(report: &'a RunReport) -> RunTimeline<'a> {
-        let parts = chart_columns(report, &report.additions.narrow_columns);
+        let parts = chart_columns(report, &report.narrow_columns);
         // Each column stacks one bar per node.
         let max_columns = (MAX_BARS / report.nodes.len().max(1)).clamp(1, MAX_COLUMNS);
         let joined_count = parts.len().div_ceil(max_columns).max(1);
@@ -502,8 +502,8 @@ mod tests {
     use crate::load::request_record::LoadRequestRecord;
     use crate::test_fixtures::{build_report, sample_report, success_record};
 
-    fn render_chart(report: &LoadTestReport) -> String {
-        RunTimeline::new(&RunReport::from(report)).draw().into_file()
+    fn render_chart(report: &RunReport) -> String {
+        RunTimeline::new(&report.clone().with_derived_conditions()).draw().into_file()
     }
 
     #[test]
@@ -538,7 +538,7 @@ mod tests {
         }
         report.failures.remove(0);
         report.node_load.by_node.insert(NodeId(1), vec![Some(1.0)]);
-        let report = RunReport::from(&report);
+        let report = report.clone().with_derived_conditions();
         let timeline = RunTimeline::new(&report);
         chart::assert_readable(&timeline.draw().into_file());
         let load_file = timeline.load_file().unwrap();
@@ -557,7 +557,7 @@ mod tests {
     fn unreplaced_coordinator_resumes_after_recovery() {
         let mut report = sample_report();
         report.elections.truncate(1);
-        let spans = RunTimeline::new(&RunReport::from(&report)).coordinator_spans(NodeId(1));
+        let spans = RunTimeline::new(&report.clone().with_derived_conditions()).coordinator_spans(NodeId(1));
         assert_eq!(spans, [(-0.4, 2.0), (4.14, report.totals.duration_s)]);
     }
 
@@ -568,8 +568,8 @@ mod tests {
             success_record(index, 1, sent_ms, sent_ms + job_ms)
         };
         let records: Vec<LoadRequestRecord> = (0..duration_ms / job_ms * clients).map(record).collect();
-        let mut report = RunReport::from(&build_report(&[], &[], &records, None));
-        report.additions.narrow_columns = narrow_columns(&report, &records);
+        let mut report = build_report(&[], &[], &records, None).with_derived_conditions();
+        report.narrow_columns = narrow_columns(&report, &records);
         let timeline = RunTimeline::new(&report);
         assert_eq!(timeline.columns.iter().map(|column| column.completed).sum::<u64>(), records.len() as u64);
 

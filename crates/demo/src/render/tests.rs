@@ -36,7 +36,7 @@ fn percentiles_are_in_the_order_of_their_headers() {
     let expected = ["successful 300 1.00 2.00 3.00 4.00 5.00 6.00 7.00 8.00", "above): p99, p99.9."];
     assert_phrases(&sections::latencies(&report).to_text(), &expected);
     assert_phrases(
-        &render_run_summary(&RunReport::from(&report), true, ColorMode::Off),
+        &render_run_summary(&report.clone().with_derived_conditions(), true, ColorMode::Off),
         &["2.00 ms 3.00 ms 5.00 ms 6.00 ms"],
     );
 }
@@ -161,7 +161,7 @@ fn interrupted_run_counts_the_requests_that_it_did_not_start() {
 fn replica_verdict_counts_only_the_compared_nodes() {
     let mut report = RunReport::default();
     let replicas = json!({"log_index": 17, "hashes": {"1": "a", "3": "b"}, "other_nodes": [4]});
-    report.additions.replicas = from_value(replicas).unwrap();
-    report.additions.replicas.result = ReplicaVerdict::Different;
+    report.replicas = from_value(replicas).unwrap();
+    report.replicas.result = ReplicaVerdict::Different;
     assert_eq!(describe_replicas(&report).unwrap(), "DIFFERENT on 2 nodes at log index 17; node 4 not compared.");
 }

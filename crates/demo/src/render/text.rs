@@ -19,7 +19,7 @@ const COLUMNS: usize = 80;
 
 /// Renders the header that the demo prints before the load starts.
 pub(crate) fn render_manifest_header(manifest: &RunManifest) -> String {
-    render_conditions(manifest.tool.name, &manifest.run.id, &ConditionList::of(manifest))
+    render_conditions(&manifest.tool.name, &manifest.run.id, &ConditionList::of(manifest))
 }
 
 /// Starts a line for each topic, and breaks lines between conditions where possible.
@@ -47,7 +47,7 @@ fn render_conditions(tool_name: &str, run_id: &str, list: &ConditionList) -> Str
 
 /// Renders the contents of `report.txt`.
 pub(crate) fn render_run_report(report: &RunReport) -> String {
-    let header = render_conditions(report.tool.name, &report.run.id, &report.additions.effective_conditions);
+    let header = render_conditions(&report.tool.name, &report.run.id, &report.effective_conditions);
     let header_section =
         Section { title: "Conditions", blocks: vec![Block::List(header.lines().map(str::to_owned).collect())] };
     format!("{}{}{}", plain_summary(report).trim_start(), header_section.to_text(), details(report))
@@ -108,9 +108,9 @@ fn next_steps(report: &RunReport) -> Vec<(&'static str, String)> {
         let directory = html.trim_end_matches("report.html").trim_end_matches(std::path::is_separator);
         steps.push(("Replay:", format!("client dashboard {}", ShellSyntax::NATIVE.quote(directory))));
     }
-    let repeat = report.additions.command.clone().unwrap_or_else(|| format!("rerun with --seed {}", report.run.seed));
+    let repeat = report.command.clone().unwrap_or_else(|| format!("rerun with --seed {}", report.run.seed));
     steps.push(("Reproduce:", repeat));
-    if let Some(options) = &report.additions.options {
+    if let Some(options) = &report.options {
         let speed_only = options.with("failures", "none").with("verify", "none").without("fail-for");
         steps.push(("Speed only:", speed_only.to_string()));
         if report.run.rate.is_none() {
@@ -141,14 +141,14 @@ mod tests {
     #[test]
     fn text_report_matches_snapshot() {
         let report = sample_report();
-        let text = render_run_report(&RunReport::from(&report));
+        let text = render_run_report(&report.clone().with_derived_conditions());
         let expected = include_str!("text_snapshot.txt");
         assert!(text == expected, "the report changed; if that is intended, update text_snapshot.txt to:\n{text}");
     }
 
     #[test]
     fn lines_fit_80_columns() {
-        for line in render_run_report(&RunReport::from(&sample_report())).lines() {
+        for line in render_run_report(&sample_report().with_derived_conditions()).lines() {
             assert!(line.chars().count() <= 80, "{} columns: {line}", line.chars().count());
         }
     }
@@ -176,12 +176,12 @@ mod tests {
 
     #[test]
     fn next_steps_change_only_their_own_options() {
-        let mut report = RunReport::from(&sample_report());
-        report.base.files.push(format!("out{}report.html", std::path::MAIN_SEPARATOR));
-        report.additions.command = Some("demo --seed 5".to_owned());
-        report.additions.options = Some(RunCommand::default().with("fail-for", "long").with("threshold", "low"));
-        report.additions.not_reproduced = vec!["nodes".to_owned()];
-        report.additions.effective_conditions.set("CPU quota", "1.50 cores");
+        let mut report = sample_report().with_derived_conditions();
+        report.files.push(format!("out{}report.html", std::path::MAIN_SEPARATOR));
+        report.command = Some("demo --seed 5".to_owned());
+        report.options = Some(RunCommand::default().with("fail-for", "long").with("threshold", "low"));
+        report.not_reproduced = vec!["nodes".to_owned()];
+        report.effective_conditions.set("CPU quota", "1.50 cores");
         let expected = [
             "Replay: client dashboard out Reproduce: demo --seed 5",
             "Speed only: demo --failures none --threshold low --verify none",

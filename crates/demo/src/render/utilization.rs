@@ -5,10 +5,10 @@ use image_cloud_protocol::units::format::format_rate;
 use super::table::{Block, Cell, Section, Table};
 use crate::analyze::balance::format_share;
 use crate::analyze::narrative::format_workers;
-use crate::analyze::report::{Concurrency, LoadTestReport};
+use crate::analyze::report::{Concurrency, RunReport};
 use crate::analyze::utilization::{NodeUtilization, Utilization};
 
-pub(super) fn utilization(report: &LoadTestReport) -> Section {
+pub(super) fn utilization(report: &RunReport) -> Section {
     let title = "Utilization";
     let Some(concurrency) = &report.concurrency else { return Section { title, blocks: Vec::new() } };
     let usage = &concurrency.utilization;

@@ -82,7 +82,7 @@ fn load_settings(options: &DemoRunOptions) -> LoadTestSettings {
     let arguments = &options.arguments;
     LoadTestSettings {
         seed: options.seed,
-        model: if arguments.rate.is_some() { "open" } else { "closed" },
+        model: if arguments.rate.is_some() { "open".to_owned() } else { "closed".to_owned() },
         rate: arguments.rate,
         clients: arguments.clients,
         // Zero means that the time limits the run, and not a number of requests.
@@ -99,7 +99,7 @@ fn initial_image_stats(image: &InputImage) -> InputImageStats {
     let (width, height) = image.size;
     InputImageStats {
         name: image.name.clone(),
-        format: image.format,
+        format: image.format.to_owned(),
         width,
         height,
         bytes: image.bytes.len() as u64,

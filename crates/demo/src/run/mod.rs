@@ -223,7 +223,7 @@ fn describes_state(event: &NodeEvent) -> bool {
 }
 
 pub(crate) fn exit_code(arguments: &DemoArguments, report: &RunReport, all_recovered: bool) -> u8 {
-    if report.additions.replicas.are_different() || report.has_only_warm_up() {
+    if report.replicas.are_different() || report.has_only_warm_up() {
         return exit_code::FAILURE;
     }
     if !report.meets_thresholds() {
@@ -261,7 +261,7 @@ mod tests {
             let responses =
                 [(7, "a"), second_state].map(|(commit, hash)| StateHashResponse { commit, hash: hash.to_owned() });
             let mut report = RunReport::default();
-            report.additions.replicas = ReplicaComparison::new(&nodes, &nodes.into_iter().zip(responses).collect());
+            report.replicas = ReplicaComparison::new(&nodes, &nodes.into_iter().zip(responses).collect());
             assert_eq!(exit_code(&parse_arguments(&[]), &report, true), code, "{line}");
             let summary = summary::render_run_summary(&report, true, terminal::ColorMode::Off);
             assert!(summary.contains(&format!("\nReplicas   {line}\n")), "{summary}");
@@ -272,8 +272,8 @@ mod tests {
     fn success_rate_threshold_tolerates_failed_requests_but_not_incorrect_responses() {
         for (threshold, wrong, code) in [("p95<1s", 0, 1), ("success_rate>=0.5", 0, 0), ("success_rate>=0.5", 1, 1)] {
             let mut report = RunReport::default();
-            report.base.totals.failed = 1;
-            report.base.totals.wrong = wrong;
+            report.totals.failed = 1;
+            report.totals.wrong = wrong;
             assert_eq!(exit_code(&parse_arguments(&["--threshold", threshold]), &report, true), code, "{threshold}");
         }
     }
@@ -282,8 +282,8 @@ mod tests {
     fn run_fails_if_no_request_started_after_its_warm_up() {
         for (requests, code) in [(0, 1), (1, 0)] {
             let mut report = RunReport::default();
-            report.base.conditions.warm_up_s = Some(1.0);
-            report.base.totals.requests = requests;
+            report.conditions.warm_up_s = Some(1.0);
+            report.totals.requests = requests;
             assert_eq!(exit_code(&parse_arguments(&[]), &report, true), code);
         }
     }

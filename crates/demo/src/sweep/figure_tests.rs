@@ -24,17 +24,17 @@ use crate::test_fixtures::{assert_phrases, sample_report};
 /// Returns a run in which node 2 replaces node 1 after 180 ms, of which the election takes 30 ms and 7 messages.
 /// The nodes' loads are then 0.51, 0.25 and 0.53. Node 1 later fetches 12 entries in 140 ms. One request fails.
 fn failover_report() -> RunReport {
-    let mut report = RunReport::from(&sample_report());
-    report.base.failures[0].failover.as_mut().unwrap().took_ms = 180.0;
-    report.base.elections[1].result.took_micros = 30_000;
+    let mut report = sample_report().with_derived_conditions();
+    report.failures[0].failover.as_mut().unwrap().took_ms = 180.0;
+    report.elections[1].result.took_micros = 30_000;
     let messages_by_term = json!({"1": {"vote": 90}, "2": {"load": 4, "vote": 3}});
-    report.additions.election_messages = serde_json::from_value(messages_by_term).unwrap();
+    report.election_messages = serde_json::from_value(messages_by_term).unwrap();
     report
 }
 
 fn handed_over_to(node: u16) -> RunReport {
     let mut report = failover_report();
-    report.base.elections[1].result.handed_over_to = Some(NodeId(node));
+    report.elections[1].result.handed_over_to = Some(NodeId(node));
     report
 }
 
@@ -92,7 +92,7 @@ fn assert_finding(results: &SweepResults, expected: &str) {
 fn failover_is_divided_into_its_parts_and_recoveries_are_averaged() {
     let mut report = failover_report();
     let recovery = Some(NodeCatchUpStats { from: None, entries: 4, took_ms: 60 });
-    report.base.failures.push(NodeFailureReport { node: NodeId(3), recovery, ..Default::default() });
+    report.failures.push(NodeFailureReport { node: NodeId(3), recovery, ..Default::default() });
     let results = sweep(&[], 1, &[report.into()]);
     let expected = json!({
         "failover_ms": 180.0, "detection_ms": 150.0, "election_ms": 30.0, "election_messages": 7.0,
@@ -116,7 +116,7 @@ fn load_figures_keep_their_names_and_units() {
     concurrency.limited_by = Bottleneck::Link;
     concurrency.utilization.nodes =
         vec![NodeUtilization { node: NodeId(2), workers_busy: Some(0.75), ..Default::default() }];
-    let run = RunMeasurements::from(RunReport::from(&report));
+    let run = RunMeasurements::from(report.clone().with_derived_conditions());
     assert_eq!(run.figures["node_2_response_percent"], 25.0);
 
     let expected = json!({
@@ -144,7 +144,7 @@ fn winner_is_least_loaded_only_if_no_candidate_has_less_load() {
 fn replaced_coordinator_is_not_a_candidate() {
     let mut report = handed_over_to(1);
     // Only node 2 has less load than node 1.
-    let election = &mut report.base.elections[1].result;
+    let election = &mut report.elections[1].result;
     election.vacancy = Some(election.coordinator);
     assert!(RunMeasurements::from(report).winners[0].was_least_loaded);
 }
@@ -152,9 +152,9 @@ fn replaced_coordinator_is_not_a_candidate() {
 #[test]
 fn first_election_counts_only_in_a_run_without_failures() {
     let mut without_failures = failover_report();
-    without_failures.base.failures.clear();
+    without_failures.failures.clear();
     let mut without_failover = failover_report();
-    without_failover.base.failures[0].failover = None;
+    without_failover.failures[0].failover = None;
     let results = sweep(&[(Axis::ELECTION, "load,raft")], 1, &[without_failures.into(), without_failover.into()]);
     assert_eq!(column(&results, "runs", "winner"), json!([1, null]));
     assert_finding(&results, "No failover was measured in 1 of the runs");
@@ -163,7 +163,7 @@ fn first_election_counts_only_in_a_run_without_failures() {
 #[test]
 fn failure_after_the_load_does_not_count() {
     let mut late = failover_report();
-    late.base.failures[0].from_s = 9.0;
+    late.failures[0].from_s = 9.0;
     let runs = [late, failover_report(), failover_report()].map(RunMeasurements::from);
     assert_finding(&sweep(&[(Axis::FAILURES, "scenario")], 3, &runs), "No node failed in 1 of the runs");
 }
@@ -172,7 +172,7 @@ fn failure_after_the_load_does_not_count() {
 fn shortest_failover_wins() {
     let runs = [900.0, 200.0, 900.0, 200.0].map(|took_ms| {
         let mut report = failover_report();
-        report.base.failures[0].failover.as_mut().unwrap().took_ms = took_ms;
+        report.failures[0].failover.as_mut().unwrap().took_ms = took_ms;
         RunMeasurements::from(report)
     });
     let results = sweep(&[(Axis::ELECTION, "raft,load")], 2, &runs);
@@ -220,7 +220,7 @@ fn cost_of_failures_has_a_margin_and_counts_all_failed_requests() {
 fn runs_that_saturate_the_processors_are_counted() {
     let runs = [0.9, 0.1, 0.9].map(|nodes| {
         let mut report = failover_report();
-        let concurrency = report.base.concurrency.as_mut().unwrap();
+        let concurrency = report.concurrency.as_mut().unwrap();
         concurrency.limited_by = Bottleneck::Nodes;
         concurrency.utilization.processors = Some(ProcessorShares { nodes, load_generator: 0.1, other_programs: 0.0 });
         RunMeasurements::from(report)
@@ -275,12 +275,12 @@ fn advice_without_an_overload_depends_on_the_highest_rate() {
 #[test]
 fn run_keeps_its_rate_notes_and_unplanned_failures() {
     let mut report = failover_report();
-    report.base.run.rate = Some(40.0);
-    report.base.notes = vec!["the disk is slow".to_owned()];
-    report.base.failures.clear();
+    report.run.rate = Some(40.0);
+    report.notes = vec!["the disk is slow".to_owned()];
+    report.failures.clear();
     for node in [2, 3, 3] {
         let loss = NodeUnavailabilityKind::Silent;
-        report.base.failures.push(NodeFailureReport { node: NodeId(node), loss, ..Default::default() });
+        report.failures.push(NodeFailureReport { node: NodeId(node), loss, ..Default::default() });
     }
     let run = RunMeasurements::from(report);
     assert_eq!(run.notes.last().unwrap(), "the disk is slow");

@@ -11,7 +11,7 @@ use crate::analyze::comparison::response_percent;
 use crate::analyze::disturbances::{Disturbances, plans_failures};
 use crate::analyze::judge::MeasuredLoad;
 use crate::analyze::narrative;
-use crate::analyze::report::{Bottleneck, LoadTestReport, LoadTestTotals, RunReport};
+use crate::analyze::report::{Bottleneck, LoadTestTotals, RunReport};
 use crate::analyze::target_rate::is_rate_sustained;
 use crate::record::condition_list::ConditionList;
 use crate::record::metrics::LoadTestMetrics;
@@ -74,11 +74,11 @@ impl From<RunReport> for RunMeasurements {
         let load = MeasuredLoad::of(&report);
         let disturbances = Disturbances::of(&report);
         let notes = narrative::warnings(&report).chain(report.notes.iter().cloned()).collect();
-        let LoadTestReport { run, conditions, metrics, totals, load_balancing, concurrency, .. } = report.base;
+        let RunReport { run, conditions, metrics, totals, load_balancing, concurrency, .. } = report;
         let limited_by = concurrency.map(|concurrency| concurrency.limited_by).unwrap_or_default();
         RunMeasurements {
             settings: run,
-            conditions: report.additions.effective_conditions,
+            conditions: report.effective_conditions,
             plans_failures,
             has_failures,
             load,
@@ -179,7 +179,7 @@ fn add_failure_samples<'a>(report: &'a RunReport, samples: &mut Samples) -> Vec<
             elections.push(&election.result);
         }
         let term = failover.coordinator.term.0;
-        if let Some(counts) = report.additions.election_messages.get(&term) {
+        if let Some(counts) = report.election_messages.get(&term) {
             samples.add("election_messages", counts.values().map(|count| *count as f64).sum());
         }
     }

@@ -260,7 +260,7 @@ pub(super) mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::analyze::report::{LoadTestReport, RunReport};
+    use crate::analyze::report::RunReport;
 
     use crate::sweep::plan::tests::plan;
     use crate::test_fixtures::START_UNIX_MS;
@@ -280,7 +280,8 @@ pub(super) mod tests {
                 "load_balancing": {"total": 101, "by_coordinator": 101, "by_clients": 0},
                 "totals": {"duration_s": 10, "requests": 100, "successful": 100 - failed, "failed": failed},
             });
-            let measurements = Some(RunReport::from(&serde_json::from_value::<LoadTestReport>(report).unwrap()).into());
+            let measurements =
+                Some(serde_json::from_value::<RunReport>(report).unwrap().with_derived_conditions().into());
             RunOutcome { planned: planned.clone(), exit_code: u8::from(failed > 0), measurements, was_stopped: is_last }
         };
         let outcomes = plan.runs.iter().zip(runs).map(outcome).collect();

@@ -10,7 +10,7 @@ fn light_use() -> Utilization {
 }
 
 #[track_caller]
-fn assert_limit(report: &LoadTestReport, usage: &Utilization, expected: Bottleneck, phrase: &str) {
+fn assert_limit(report: &RunReport, usage: &Utilization, expected: Bottleneck, phrase: &str) {
     let (limit, text) = find_bottleneck(report, usage);
     assert_eq!(limit, expected, "{text}");
     assert_phrases(&text, &[phrase]);

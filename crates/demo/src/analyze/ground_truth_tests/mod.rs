@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use self::world::{Fault, TrueFailure, World};
 use super::failure::{NodeFailureReport, NodeRole};
-use super::report::{LoadTestReport, RunReport};
+use super::report::RunReport;
 use super::run_analysis::analyze;
 use crate::format::seconds_since;
 use crate::render::text::render_run_report;
@@ -38,14 +38,14 @@ fn check(seed: u64) -> usize {
         let skew = world.skews[usize::from(clock.node.0) - 1];
         assert!(clock.offset_ms.abs_diff(skew) <= clock.error_ms, "{clock:?} should be {skew}; seed {seed}");
     }
-    let text = render_run_report(&RunReport::from(&report));
+    let text = render_run_report(&report.clone().with_derived_conditions());
     let has_negative_number =
         text.split(" -").skip(1).any(|rest| rest.starts_with(|first: char| first.is_ascii_digit()));
     assert!(!has_negative_number, "seed {seed}: {text}");
     report.failures.len()
 }
 
-fn check_failures(world: &World, report: &LoadTestReport, context: &str) {
+fn check_failures(world: &World, report: &RunReport, context: &str) {
     let mut reported = report.failures.iter().peekable();
     for truth in &world.failures {
         let (from_s, until_s) = (seconds(truth.down.start), seconds(truth.down.end));
@@ -86,7 +86,7 @@ fn check_failures(world: &World, report: &LoadTestReport, context: &str) {
     assert_eq!(reported.next(), None, "a failure was invented; {context}");
 }
 
-fn check_connection_losses(world: &World, report: &LoadTestReport, context: &str) {
+fn check_connection_losses(world: &World, report: &RunReport, context: &str) {
     for (node, period) in world.link_outages.iter().filter(|(_, period)| period.end + 3000 < world.end) {
         let mut losses =
             report.connection_losses.iter().filter(|loss| (loss.from_s - seconds(period.start)).abs() < 1.5);

@@ -12,7 +12,7 @@ use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
-use crate::analyze::report::{LoadTestReport, RunReport};
+use crate::analyze::report::RunReport;
 use crate::analyze::run_analysis::analyze;
 use crate::console::terminal::ColorMode;
 use crate::load::request_record::LoadRequestRecord;
@@ -91,7 +91,7 @@ impl Run {
         records
     }
 
-    fn report(&self) -> LoadTestReport {
+    fn report(&self) -> RunReport {
         let mut manifest = manifest();
         manifest.run.clients = self.clients;
         manifest.run.rate = self.interval.map(|interval| 1000.0 / interval as f64);
@@ -140,7 +140,7 @@ fn warm_up_does_not_hide_the_throughput() {
 
 #[test]
 fn summary_says_what_the_warm_up_contributed() {
-    let summary = |run: Run| render_run_summary(&RunReport::from(&run.report()), true, ColorMode::Off);
+    let summary = |run: Run| render_run_summary(&run.report().with_derived_conditions(), true, ColorMode::Off);
     assert_phrases(&summary(Run::IN_STEP), &["includes 3 requests that outlasted the warm-up"]);
     assert_phrases(&summary(Run { job: 9000, ..Run::IN_STEP }), &["No request started after the warm-up"]);
     assert!(!summary(Run { warm_up: 0, ..Run::IN_STEP }).contains("warm-up"));

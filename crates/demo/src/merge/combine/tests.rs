@@ -5,7 +5,7 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::analyze::report::{LoadTestReport, RunReport};
+use crate::analyze::report::RunReport;
 use crate::cluster::clock_offset::NodeClock;
 use crate::cluster::history::Silence;
 use crate::load::load_shape::LoadShape;
@@ -46,8 +46,8 @@ fn merge(runs: &[RunRecord]) -> Result<RunRecord, MergeError> {
     })
 }
 
-fn merged_report(runs: &[RunRecord]) -> LoadTestReport {
-    report_of(&merge(runs).unwrap()).base
+fn merged_report(runs: &[RunRecord]) -> RunReport {
+    report_of(&merge(runs).unwrap())
 }
 
 #[test]
@@ -134,8 +134,8 @@ fn merge_states_the_conditions_and_images_of_every_run_in_either_order() {
     let forward = report_of(&merge(&runs).unwrap());
     runs.reverse();
     let backward = report_of(&merge(&runs).unwrap());
-    let conditions = &forward.additions.effective_conditions;
-    assert_eq!(*conditions, backward.additions.effective_conditions);
+    let conditions = &forward.effective_conditions;
+    assert_eq!(*conditions, backward.effective_conditions);
     assert_eq!(["clients", "machines", "down"].map(|name| conditions.text(name)), ["100", "2", "1"]);
     assert_eq!(forward.notes[0], "the runs differ in timeout: 2 s | 30 s");
     assert_eq!(Vec::from_iter(forward.pictures.iter().map(|image| image.answers)), [3, 4, 3]);
@@ -234,7 +234,7 @@ fn merged_report_lists_each_run_and_its_problems() {
     assert_eq!((report.run.partial, report.run.failures.as_str()), (true, "scenario"));
     assert_eq!(report.generator_limits.len(), 1);
     let expected = ["a +0.0 s 10.0 s 50 2", "b +2.0 s 10.0 s 50 3", "b: Verification", "one run was interrupted"];
-    assert_phrases(&render_run_report(&RunReport::from(&report)), &expected);
+    assert_phrases(&render_run_report(&report.clone().with_derived_conditions()), &expected);
 }
 
 #[test]

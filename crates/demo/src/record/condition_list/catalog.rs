@@ -79,13 +79,13 @@ const CATALOG: &[Definition] = &[
     define("decrypted", Checks, Same, decrypted),
     define("image checksum", Checks, Same, image_checksum),
     define("seed", Host, PerMachine, |manifest| text(manifest.run.seed)),
-    define("version", Host, PerMachine, |manifest| text(manifest.tool.version)),
+    define("version", Host, PerMachine, |manifest| text(manifest.tool.version.clone())),
     define("build", Host, Same, |manifest| text(manifest.tool.profile.trim_end_matches(" build"))),
     define("node build", Host, Same, node_build),
     define("cores", Host, PerMachine, |manifest| count(manifest.host.cores as u64)),
     define("CPU quota", Host, PerMachine, cpu_quota),
     define("memory", Host, PerMachine, memory),
-    define("os", Host, PerMachine, |manifest| text(manifest.host.os)),
+    define("os", Host, PerMachine, |manifest| text(manifest.host.os.clone())),
     define("addresses", Host, PerMachine, addresses),
 ];
 

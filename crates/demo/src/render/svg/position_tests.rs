@@ -11,10 +11,10 @@ fn ten_seconds(report: &RunReport) -> RunTimeline<'_> {
 
 #[test]
 fn lanes_show_each_period_of_their_own_node() {
-    let mut report = RunReport::from(&sample_report());
+    let mut report = sample_report().with_derived_conditions();
     let loss = ConnectionLoss { node: NodeId(3), from_s: 5.0, until_s: Some(8.0), was_running: true };
-    report.base.connection_losses.push(loss);
-    report.base.failures[0].from_s = 1.5;
+    report.connection_losses.push(loss);
+    report.failures[0].from_s = 1.5;
     let svg = ten_seconds(&report).draw().into_figure();
     let expected = [
         r#"x="0.00%" y="48.0" width="15.00%" height="4.0" class="reign"><title>node 1 "#,
@@ -36,7 +36,7 @@ fn lanes_show_each_period_of_their_own_node() {
 
 #[test]
 fn bars_stack_the_nodes_and_then_the_failed_requests() {
-    let report = RunReport::from(&sample_report());
+    let report = sample_report().with_derived_conditions();
     let by_node = [(NodeId(1), 30), (NodeId(3), 90)].into();
     let column = Column { from_s: 2.0, until_s: 5.0, failed: 15, by_node, ..Column::default() };
     let panel = Panel { top: 0.0, bottom: 100.0, scale: Scale::linear(100.0) };
@@ -52,9 +52,9 @@ fn bars_stack_the_nodes_and_then_the_failed_requests() {
 
 #[test]
 fn load_curve_has_the_color_of_its_node_and_a_gap_where_it_is_unknown() {
-    let mut report = RunReport::from(&sample_report());
-    report.base.node_load.interval_s = 4;
-    report.base.node_load.by_node = [(NodeId(2), vec![Some(1.0), None, Some(3.0), Some(5.0)])].into();
+    let mut report = sample_report().with_derived_conditions();
+    report.node_load.interval_s = 4;
+    report.node_load.by_node = [(NodeId(2), vec![Some(1.0), None, Some(3.0), Some(5.0)])].into();
     // The axis runs from 0 at y = 190 to 5 at y = 34. The last sample is after the run.
     let expected = [
         r##"L 200.0,158.8" stroke="#228833""##,
@@ -67,10 +67,10 @@ fn load_curve_has_the_color_of_its_node_and_a_gap_where_it_is_unknown() {
 
 #[test]
 fn long_run_joins_seconds_and_extends_to_the_last_recovery() {
-    let mut report = RunReport::from(&sample_report());
-    report.base.timeline = (0..500).map(|t| TimelineBucket { t, completed: t, ..TimelineBucket::default() }).collect();
-    report.base.totals.duration_s = 500.0;
-    report.base.failures[0].active_again_s = Some(510.0);
+    let mut report = sample_report().with_derived_conditions();
+    report.timeline = (0..500).map(|t| TimelineBucket { t, completed: t, ..TimelineBucket::default() }).collect();
+    report.totals.duration_s = 500.0;
+    report.failures[0].active_again_s = Some(510.0);
     let timeline = RunTimeline::new(&report);
     assert_eq!((timeline.columns[1].completed, timeline.end_s), (3 + 4 + 5, 510.0));
 }

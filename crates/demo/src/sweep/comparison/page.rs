@@ -59,7 +59,7 @@ fn as_sweep(sides: [Side; 2], command: String, started_unix_ms: u64) -> SweepRes
     for (combination_index, side) in sides.into_iter().enumerate() {
         for (repeat, mut report) in (1..).zip(side.runs) {
             // A sweep omits interrupted runs. The user chose this run, so the charts show it, as the table does.
-            report.base.run.partial = false;
+            report.run.partial = false;
             let number = outcomes.len() + 1;
             let planned =
                 PlannedRun { number, combination_index, repeat, seed: report.run.seed, directory: String::new() };
@@ -85,7 +85,7 @@ mod tests {
     fn any_names_stay_text_and_the_page_lists_its_files() {
         let report = sample_report();
         for names in [["<b>", "a&b"], ["nan", "inf"], ["2", "1"]] {
-            let sides = names.map(|name| Side::single(name.to_owned(), (&report).into()));
+            let sides = names.map(|name| Side::single(name.to_owned(), report.clone().with_derived_conditions()));
             let files = render_files(&Comparison::of(sides.each_ref()), sides, names.concat(), 0);
             let listed = files_of(&files[0].1);
             for (name, text) in &files {
@@ -101,7 +101,7 @@ mod tests {
             let mut report = sample_report();
             report.metrics.requests_per_sec = rate;
             report.run.partial = true;
-            Side::single(name.to_owned(), (&report).into())
+            Side::single(name.to_owned(), report.clone().with_derived_conditions())
         });
         let (_, page) = render_files(&Comparison::of(sides.each_ref()), sides, String::new(), 0).remove(0);
         assert!(page.contains("new compared with old"), "{page}");
