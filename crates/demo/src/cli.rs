@@ -19,20 +19,18 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use clap::parser::ValueSource;
-use clap::{ArgMatches, Args, Command, CommandFactory, FromArgMatches};
+use clap::{ArgMatches, Command, CommandFactory, FromArgMatches};
 use image_cloud_base::cli::{
     exit_with_parser_message, print_error, print_warning, run_generator, with_generators, with_headings,
     with_short_help,
 };
 use image_cloud_base::config::{with_build_id, with_tilde_expansion};
-use image_cloud_base::diagnostic;
-use image_cloud_base::exit_code;
 use image_cloud_base::logging::filters_from_env;
 use image_cloud_base::output::{QueuedStderr, wait_for_diagnostics};
 use image_cloud_base::platform::process::raise_open_file_limit;
 use image_cloud_base::task::reserve_blocking_thread;
-use image_cloud_base::thread_scheduling;
 use image_cloud_base::time::unix_millis;
+use image_cloud_base::{diagnostic, exit_code, thread_scheduling};
 use image_cloud_client::selection::ClusterOptions;
 use tokio::runtime::Runtime;
 
@@ -45,10 +43,9 @@ use crate::load::host_info::host_info;
 use crate::merge::{self, MergeArguments};
 use crate::record::earlier_run;
 use crate::record::output_lock::OutputLock;
-use crate::run::options::{DemoArguments, DemoSubcommand};
+use crate::run::arguments::{DemoArguments, DemoSubcommand};
 use crate::run::resolve::conflicts;
 use crate::run::setup::SetupError;
-use crate::run::spec::RunSpec;
 use crate::sweep::axis::Axis;
 use crate::sweep::plan::SweepPlan;
 use crate::sweep::{self, Sweep};
@@ -110,8 +107,7 @@ fn report_error(error: &anyhow::Error) -> ExitCode {
 }
 
 fn command() -> Command {
-    let about = DemoArguments::command().get_about().cloned().unwrap_or_default();
-    let command = RunSpec::augment_args(Command::new("demo")).about(about);
+    let command = DemoArguments::command().after_help(format!("{}\n\n{}", help::EXAMPLES, help::EXIT_CODES));
     let command = with_headings(flags::with_lists(command), help::HEADINGS);
     with_generators(command.subcommand(MergeArguments::command()))
 }
@@ -162,9 +158,9 @@ fn reject_sweeps(paths: &[PathBuf]) -> Option<ExitCode> {
 /// Performs a single run or a sweep, and returns the exit code.
 fn run_load_test(matches: &ArgMatches) -> Result<u8> {
     // The child of a sweep gets its options from its parent instead of the command line.
-    if let Some(spec) = sweep::child::inherited_spec()? {
-        let _lock = lock_output(spec.arguments.out.as_ref())?;
-        return execute(LoadTest::Single(Box::new(spec)), StartedBy::Sweep);
+    if let Some(arguments) = sweep::child::inherited_arguments()? {
+        let _lock = lock_output(arguments.out.as_ref())?;
+        return execute(LoadTest::Single(Box::new(arguments)), StartedBy::Sweep);
     }
     let variables = Variables { get: &|name| std::env::var_os(name), cluster: ClusterOptions::from_env() };
     let load_test = plan_load_test(matches, variables, generate_seed())?;
@@ -190,8 +186,8 @@ fn run_load_test(matches: &ArgMatches) -> Result<u8> {
 /// Checks that the load test may write to `out`, and returns the lock to hold while it does.
 fn claim_output(out: &PathBuf, load_test: &LoadTest) -> Result<Option<OutputLock>> {
     // An assistant creates a subdirectory for each run, so it neither locks nor overwrites `out` itself.
-    if let LoadTest::Single(spec) = load_test
-        && spec.arguments.conditions.team.assist
+    if let LoadTest::Single(arguments) = load_test
+        && arguments.assist
     {
         sweep::check_not_overwritten(out)?;
         return Ok(None);
@@ -233,14 +229,13 @@ fn execute(load_test: LoadTest, started_by: StartedBy) -> Result<u8> {
         };
         let signals = &signals.context("cannot install the Ctrl-C handler")?;
         match load_test {
-            LoadTest::Single(spec) => {
-                let team_options = &spec.arguments.conditions.team;
-                if team_options.assist {
-                    team::assist(&spec, signals).await
-                } else if team_options.machines.unwrap_or(1) > 1 {
-                    team::lead(&spec, signals).await
+            LoadTest::Single(arguments) => {
+                if arguments.assist {
+                    team::assist(&arguments, signals).await
+                } else if arguments.machines.unwrap_or(1) > 1 {
+                    team::lead(&arguments, signals).await
                 } else {
-                    run::run(&spec, signals).await
+                    run::run(&arguments, signals).await
                 }
             }
             LoadTest::Sweep(sweep) => sweep::run(&sweep, signals).await,
@@ -250,7 +245,7 @@ fn execute(load_test: LoadTest, started_by: StartedBy) -> Result<u8> {
 
 #[derive(Debug)]
 enum LoadTest {
-    Single(Box<RunSpec>),
+    Single(Box<DemoArguments>),
     Sweep(Box<Sweep>),
 }
 
@@ -262,20 +257,20 @@ struct Variables<'a> {
 }
 
 /// Completes the parsed options with the configuration or the attached cluster.
-fn parse_spec(matches: &ArgMatches, variables: Variables<'_>) -> Result<RunSpec> {
-    let mut spec = RunSpec::from_arg_matches(matches)?;
+fn complete_arguments(matches: &ArgMatches, variables: Variables<'_>) -> Result<DemoArguments> {
+    let mut arguments = DemoArguments::from_arg_matches(matches)?;
     // Verifying responses fully needs the cluster key. A missing key is an error only if the user asked for `--verify`.
-    spec.is_key_optional = !is_on_command_line(matches, "verify");
-    conflicts::check_assistant(&spec, |id| is_on_command_line(matches, id))?;
+    arguments.is_key_optional = !is_on_command_line(matches, "verify");
+    conflicts::check_assistant(&arguments, |id| is_on_command_line(matches, id))?;
     if is_on_command_line(matches, "attach") {
-        local_nodes::complete_attach(&mut spec, variables.cluster)?;
-        return Ok(spec);
+        local_nodes::complete_attach(&mut arguments, variables.cluster)?;
+        return Ok(arguments);
     }
 
     // The demo has no `--config` flag, so errors must name the environment variable instead.
     let (configured, configuration_warnings) = NodeSettings::load(variables.get)
         .map_err(|error| usage_error(error.to_string().replace("--config", "CLOUD_CONFIG")))?;
-    Ok(RunSpec { configured, configuration_warnings, ..spec })
+    Ok(DemoArguments { configured, configuration_warnings, ..arguments })
 }
 
 /// Returns whether `id` is an option that the user typed on the command line.
@@ -286,13 +281,13 @@ fn is_on_command_line(matches: &ArgMatches, id: &str) -> bool {
 
 /// Validates the command line. Uses `fresh_seed` if no seed is given.
 fn plan_load_test(matches: &ArgMatches, variables: Variables<'_>, fresh_seed: u64) -> Result<LoadTest> {
-    let mut spec = parse_spec(matches, variables)?;
-    let seed = spec.arguments.seed.unwrap_or(fresh_seed);
-    spec.arguments.seed = Some(seed);
+    let mut arguments = complete_arguments(matches, variables)?;
+    let seed = arguments.seed.unwrap_or(fresh_seed);
+    arguments.seed = Some(seed);
     // Record the command that repeats the run. It includes the seed, except for an assistant, which receives its seed.
-    spec.command = flags::command_line_options(&command(), matches);
-    if !spec.arguments.conditions.team.assist {
-        spec.command = spec.command.with("seed", seed);
+    arguments.command = flags::command_line_options(&command(), matches);
+    if !arguments.assist {
+        arguments.command = arguments.command.with("seed", seed);
     }
 
     // An axis is an option that accepts a list of values to sweep over.
@@ -301,11 +296,11 @@ fn plan_load_test(matches: &ArgMatches, variables: Variables<'_>, fresh_seed: u6
     let repeats = matches.get_one::<u32>(REPEAT).copied();
     if swept.is_empty() && repeats.is_none() {
         // This only validates the run. It is resolved again when it starts.
-        spec.resolve()?;
-        return Ok(LoadTest::Single(Box::new(spec)));
+        arguments.resolve()?;
+        return Ok(LoadTest::Single(Box::new(arguments)));
     }
     let plan = SweepPlan::new(swept, repeats.unwrap_or(1), seed).map_err(usage_error)?;
-    let sweep = Sweep::new(spec, plan, host_info().cores)?;
+    let sweep = Sweep::new(arguments, plan, host_info().cores)?;
     Ok(LoadTest::Sweep(Box::new(sweep)))
 }
 
@@ -316,7 +311,8 @@ fn usage_error(message: impl ToString) -> anyhow::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::run::options::{DemoRunOptions, FailureInjectionMode};
+    use crate::run::arguments::FailureInjectionMode;
+    use crate::run::resolve::RunPlan;
 
     fn no_variables() -> Variables<'static> {
         Variables { get: &|_| None, cluster: ClusterOptions::default() }
@@ -332,19 +328,27 @@ mod tests {
     }
 
     /// Returns the options of each run.
-    fn runs(line: &str) -> Vec<DemoRunOptions> {
+    fn runs(line: &str) -> Vec<RunPlan> {
         match plan(line).unwrap() {
-            LoadTest::Single(spec) => vec![spec.resolve().unwrap().options],
+            LoadTest::Single(arguments) => vec![arguments.resolve().unwrap()],
             LoadTest::Sweep(sweep) => {
-                sweep.plan.runs.iter().map(|run| sweep.spec_for(run).unwrap().resolve().unwrap().options).collect()
+                sweep.plan.runs.iter().map(|run| sweep.arguments_for(run).unwrap().resolve().unwrap()).collect()
             }
         }
     }
 
     #[test]
+    fn help_has_description_usage_examples_and_exit_codes_in_order() {
+        let help = command().try_get_matches_from(["demo", "--help"]).unwrap_err().to_string();
+        let positions = ["Stress a cluster", "\nUsage: ", "\nExamples:\n  demo ", "\n  99        a threshold failed"]
+            .map(|section| help.find(section).unwrap_or_else(|| panic!("{section:?} is missing in\n{help}")));
+        assert!(positions[0] == 0 && positions.is_sorted(), "{help}");
+    }
+
+    #[test]
     fn single_run_keeps_its_flags_and_defaults() {
         let line = "-c 7 --threshold p95<1s --threshold p50<1s --exit --attach h:1,h:2 --attach h:3 --verify none";
-        let [DemoRunOptions { arguments, .. }] = &runs(line)[..] else { panic!("expected one run") };
+        let [RunPlan { arguments, .. }] = &runs(line)[..] else { panic!("expected one run") };
         assert_eq!(
             (arguments.clients, arguments.threshold.len(), arguments.attach.len(), arguments.exit),
             (7, 2, 3, true)
@@ -358,7 +362,7 @@ mod tests {
         let all = runs("--clients 1,10,50 --placement load,round-robin --delay 50,50,500 --duration 10s --repeat 3");
         assert_eq!(all.len(), 18);
         assert!(all.iter().all(|run| run.failures == FailureInjectionMode::None));
-        assert_eq!((all[2].arguments.clients, &all[2].arguments.conditions.delay[..]), (10, &[50, 50, 500][..]));
+        assert_eq!((all[2].arguments.clients, &all[2].arguments.delay[..]), (10, &[50, 50, 500][..]));
         assert_eq!(runs("--repeat 2 --failures random")[1].failures, FailureInjectionMode::Random);
     }
 
@@ -366,7 +370,7 @@ mod tests {
     fn fail_for_applies_to_the_listed_modes_that_have_failures() {
         use FailureInjectionMode as Mode;
         let all = runs("--failures none,scenario,random --fail-for 1s");
-        let modes: Vec<_> = all.iter().map(|run| (run.failures, run.arguments.conditions.fail_for.is_some())).collect();
+        let modes: Vec<_> = all.iter().map(|run| (run.failures, run.arguments.fail_for.is_some())).collect();
         assert_eq!(modes, [(Mode::None, false), (Mode::Scenario, true), (Mode::Random, true)]);
     }
 
@@ -381,30 +385,29 @@ mod tests {
             "--attach h:1,h:2 --images=-a --verify none",
         ] {
             let specs = match plan(line).unwrap() {
-                LoadTest::Single(spec) => vec![*spec],
-                LoadTest::Sweep(sweep) => sweep.plan.runs.iter().map(|run| sweep.spec_for(run).unwrap()).collect(),
+                LoadTest::Single(arguments) => vec![*arguments],
+                LoadTest::Sweep(sweep) => sweep.plan.runs.iter().map(|run| sweep.arguments_for(run).unwrap()).collect(),
             };
-            for mut spec in specs {
-                let command = spec.command.to_string().replace(['\'', '"'], "");
+            for mut arguments in specs {
+                let command = arguments.command.to_string().replace(['\'', '"'], "");
                 let LoadTest::Single(again) =
                     plan_load_test(&matches(&command[4..]).unwrap(), no_variables(), 5).unwrap()
                 else {
                     panic!("{command}")
                 };
-                spec.arguments.conditions.team.more_runs = false;
-                let facts = |spec: &RunSpec| {
-                    (spec.shared_options(), spec.arguments.attach.clone(), spec.arguments.images.clone())
+                arguments.more_runs = false;
+                let facts = |arguments: &DemoArguments| {
+                    (arguments.shared_options(), arguments.attach.clone(), arguments.images.clone())
                 };
-                assert_eq!((facts(&again), &again.arguments.out), (facts(&spec), &None), "{command}");
+                assert_eq!((facts(&again), &again.out), (facts(&arguments), &None), "{command}");
             }
         }
     }
 
     #[test]
     fn nodes_keep_their_size_in_a_sweep() {
-        let workers = |run: DemoRunOptions| {
-            run.arguments.conditions.node_jobs(&Default::default(), run.arguments.nodes, 64, 1)[0].workers
-        };
+        let workers =
+            |run: RunPlan| run.arguments.node_jobs(&Default::default(), run.arguments.nodes, 64, 1)[0].workers;
         let workers: Vec<u32> = runs("--nodes 1,2,7").into_iter().map(workers).collect();
         assert_eq!(workers, [workers[0]; 3]);
     }
@@ -414,10 +417,10 @@ mod tests {
         let Ok(LoadTest::Sweep(sweep)) = plan("--election load,highest-id,raft --simulated-load 2,0,1") else {
             panic!()
         };
-        let own = |spec: &RunSpec| spec.resolve().unwrap().own_nodes.unwrap();
-        let [load, highest, mut raft] = [0, 1, 2].map(|index| sweep.spec_for(&sweep.plan.runs[index]).unwrap());
+        let own = |arguments: &DemoArguments| arguments.resolve().unwrap().own_nodes.unwrap();
+        let [load, highest, mut raft] = [0, 1, 2].map(|index| sweep.arguments_for(&sweep.plan.runs[index]).unwrap());
         assert_eq!(
-            (load.resolve().unwrap().options.failures, own(&load).jobs[2].simulated_load),
+            (load.resolve().unwrap().failures, own(&load).jobs[2].simulated_load),
             (FailureInjectionMode::Scenario, 1.0)
         );
         assert_eq!(own(&highest).changed_settings["election.prefer"], serde_json::json!([3, 2, 1]));

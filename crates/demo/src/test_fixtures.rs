@@ -22,7 +22,7 @@ use crate::load::request_record::{LoadRequestKind, LoadRequestOutcome, LoadReque
 use crate::load::verification_workers::VerificationStats;
 use crate::record::manifest::RunManifest;
 use crate::record::settings::{InputImageStats, LoadTestSettings, ToolVersion};
-use crate::run::options::DemoArguments;
+use crate::run::arguments::DemoArguments;
 
 /// Wall-clock start time of the synthetic runs.
 pub const START_UNIX_MS: u64 = 1_795_230_000_000;

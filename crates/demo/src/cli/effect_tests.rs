@@ -13,15 +13,15 @@ use crate::console::progress::ProgressBarVisibility;
 use crate::team::plan::Plan;
 use crate::test_fixtures::parse_arguments;
 
-fn parse(line: &str) -> RunSpec {
-    RunSpec::from_arg_matches(&matches(line).unwrap()).unwrap()
+fn parse(line: &str) -> DemoArguments {
+    DemoArguments::from_arg_matches(&matches(line).unwrap()).unwrap()
 }
 
-/// Returns the spec as the child process of a sweep receives it.
-fn in_child(spec: &RunSpec) -> RunSpec {
-    let json = serde_json::to_string(&(spec.shared_options(), spec.local_options())).unwrap();
+/// Returns the arguments as the child process of a sweep receives them.
+fn in_child(arguments: &DemoArguments) -> DemoArguments {
+    let json = serde_json::to_string(&(arguments.shared_options(), arguments.local_options())).unwrap();
     let (shared, local) = serde_json::from_str(&json).unwrap();
-    RunSpec::from_parts(shared, local).unwrap()
+    DemoArguments::from_parts(shared, local).unwrap()
 }
 
 #[test]
@@ -39,15 +39,16 @@ fn child_of_a_sweep_receives_every_option() {
 
 #[test]
 fn each_node_gets_its_own_workers_delay_load_and_link() {
-    let spec = parse("--nodes 2 --workers 1,2 --delay 3,4s --simulated-load 5,0.5 --latency 7,1s --bandwidth 9,2.5");
-    let run = spec.resolve().unwrap();
+    let arguments =
+        parse("--nodes 2 --workers 1,2 --delay 3,4s --simulated-load 5,0.5 --latency 7,1s --bandwidth 9,2.5");
+    let run = arguments.resolve().unwrap();
     let own = run.own_nodes.unwrap();
     let jobs: Vec<_> =
         own.jobs.iter().map(|jobs| (jobs.workers, jobs.simulated_delay_ms, jobs.simulated_load)).collect();
     assert_eq!(jobs, [(1, 3, 5.0), (2, 4000, 0.5)]);
     for (index, ms, mbit) in [(0, 7, 9.0), (1, 1000, 2.5)] {
         let expected = LinkShape { round_trip: Duration::from_millis(ms), mbit_per_s: Some(mbit) };
-        assert_eq!(run.options.arguments.conditions.link(index), Some(expected));
+        assert_eq!(run.arguments.link(index), Some(expected));
     }
 }
 
@@ -64,12 +65,11 @@ fn nodes_fail_at_random_only_on_request_and_for_the_requested_time() {
 fn assistant_waits_for_the_leads_failures_but_injects_none() {
     for (options, overhang_s) in [("--failures scenario --fail-for 2s", 2), ("--down 1 --timeout 3s", 3)] {
         let lead = parse(&format!("--attach h:1 --machines 2 --op label -d 9s {options}"));
-        let share = Plan::new(&lead).spec_for(&parse("--attach h:1 --assist"), 1).unwrap();
-        let assistant = share.resolve().unwrap().options;
-        assert_eq!(assistant.failures, run::options::FailureInjectionMode::None);
-        let conditions = assistant.arguments.conditions;
-        assert_eq!(conditions.down, None);
-        assert_eq!(conditions.team.remote_failure_overhang, Some(Duration::from_secs(overhang_s)));
+        let share = Plan::new(&lead).arguments_for(&parse("--attach h:1 --assist"), 1).unwrap();
+        let assistant = share.resolve().unwrap();
+        assert_eq!(assistant.failures, run::arguments::FailureInjectionMode::None);
+        assert_eq!(assistant.arguments.down, None);
+        assert_eq!(assistant.arguments.remote_failure_overhang, Some(Duration::from_secs(overhang_s)));
     }
 }
 
@@ -80,16 +80,16 @@ fn secrets_come_from_the_named_files() {
     let secrets = config.node_secrets(NodeId(1)).unwrap();
     let directory = config.secrets_directory();
     let option = |name: &str, file: &str| format!("--{name}={}", directory.join(file).display());
-    let spec = RunSpec::from(parse_arguments(&[
+    let arguments = DemoArguments::from(parse_arguments(&[
         "--attach=https://h:1",
         &option("cluster-key", CLUSTER_KEY_FILE),
         &option("ca", CA_CERT_FILE),
         &option("admin-token-file", ADMIN_TOKEN_FILE),
     ]));
-    let options = spec.resolve().unwrap().options;
-    assert_eq!(options.cluster_key, Some(secrets.cluster_key));
-    assert_eq!(options.credentials.authorities, read_certificates(&directory.join(CA_CERT_FILE)).unwrap());
-    assert_eq!(options.credentials.token.unwrap().secret(), secrets.admin_token.secret());
+    let plan = arguments.resolve().unwrap();
+    assert_eq!(plan.cluster_key, Some(secrets.cluster_key));
+    assert_eq!(plan.credentials.authorities, read_certificates(&directory.join(CA_CERT_FILE)).unwrap());
+    assert_eq!(plan.credentials.token.unwrap().secret(), secrets.admin_token.secret());
 }
 
 #[test]
@@ -104,7 +104,7 @@ fn variables_stand_in_for_their_options() {
 #[test]
 fn cluster_keeps_running_in_a_terminal_unless_an_option_decides() {
     for (line, in_terminal, in_pipe) in [("", true, false), ("--exit", false, false), ("--keep-running", true, true)] {
-        let arguments = parse(line).arguments;
+        let arguments = parse(line);
         assert_eq!(arguments.keeps_running(true), in_terminal, "{line}");
         assert_eq!(arguments.keeps_running(false), in_pipe, "{line}");
     }
@@ -112,6 +112,6 @@ fn cluster_keeps_running_in_a_terminal_unless_an_option_decides() {
 
 #[test]
 fn progress_bar_is_hidden_on_request() {
-    assert_eq!(parse("").arguments.progress_bar(), ProgressBarVisibility::Shown);
-    assert_eq!(parse("--no-progress").arguments.progress_bar(), ProgressBarVisibility::Hidden);
+    assert_eq!(parse("").progress_bar(), ProgressBarVisibility::Shown);
+    assert_eq!(parse("--no-progress").progress_bar(), ProgressBarVisibility::Hidden);
 }

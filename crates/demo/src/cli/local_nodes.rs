@@ -12,9 +12,8 @@ use image_cloud_base::diagnostic;
 use image_cloud_client::api::{credentials_directory, is_reachable};
 use image_cloud_client::selection::ClusterOptions;
 
-use crate::run::options::DemoArguments;
+use crate::run::arguments::DemoArguments;
 use crate::run::setup::SetupError;
-use crate::run::spec::RunSpec;
 
 /// A single lost packet can make a probe time out, so a node is probed several times.
 const PROBE_ATTEMPTS: usize = 3;
@@ -51,10 +50,10 @@ fn attach_command(config: &ClusterConfig) -> String {
 }
 
 /// Fills in what `--attach` implies: the cluster's addresses and its secrets, unless they are given.
-pub fn complete_attach(spec: &mut RunSpec, from_variables: ClusterOptions) -> Result<(), SetupError> {
-    let DemoArguments { attach: attach_urls, cluster_key, admin_token_file, ca, .. } = &mut spec.arguments;
+pub fn complete_attach(arguments: &mut DemoArguments, from_variables: ClusterOptions) -> Result<(), SetupError> {
+    let DemoArguments { attach: attach_urls, cluster_key, admin_token_file, ca, .. } = arguments;
     let mut options = ClusterOptions {
-        cluster: spec.cluster.clone(),
+        cluster: arguments.cluster.clone(),
         ca: ca.clone(),
         admin_token_file: admin_token_file.clone(),
         ..from_variables
@@ -69,7 +68,7 @@ pub fn complete_attach(spec: &mut RunSpec, from_variables: ClusterOptions) -> Re
     if let Some(note) = &selection.note {
         diagnostic!("note: {note}");
     }
-    spec.expected_cluster.clone_from(&selection.credentials.cluster);
+    arguments.expected_cluster.clone_from(&selection.credentials.cluster);
     let other_cluster_hints = selection.hints();
     let selected_urls: Vec<String> = selection.nodes.into_iter().map(|node| node.url).collect();
     attach_urls.clone_from(&selected_urls);

@@ -68,26 +68,27 @@ static IMAGE: LazyLock<InputImage> = LazyLock::new(|| InputImage {
 fn outcome(line: &str, get: &dyn Fn(&str) -> Option<OsString>) -> Result<Outcome> {
     let variables = Variables { get, cluster: ClusterOptions::default() };
     let specs = match plan_load_test(&matches(line)?, variables, 99)? {
-        LoadTest::Single(spec) => vec![*spec],
-        LoadTest::Sweep(sweep) => sweep.plan.runs.iter().map(|run| sweep.spec_for(run).unwrap()).collect(),
+        LoadTest::Single(arguments) => vec![*arguments],
+        LoadTest::Sweep(sweep) => sweep.plan.runs.iter().map(|run| sweep.arguments_for(run).unwrap()).collect(),
     };
     let mut outcome = Outcome::default();
-    for spec in specs {
-        let team = &spec.arguments.conditions.team;
-        let machines = team.machines.unwrap_or(1);
-        if team.assist || machines > 1 {
-            outcome.meeting = Some(format!("{team:?}"));
+    for arguments in specs {
+        let machines = arguments.machines.unwrap_or(1);
+        if arguments.assist || machines > 1 {
+            outcome.meeting =
+                Some(format!("{:?}", (arguments.machines, arguments.assist, &arguments.team, arguments.wait)));
         }
         let mut lists = Vec::new();
         for index in 0..machines {
-            let share = if machines > 1 { Plan::new(&spec).spec_for(&spec, index)? } else { spec.clone() };
-            let resolved = share.resolve()?;
-            let urls = match &resolved.own_nodes {
+            let share =
+                if machines > 1 { Plan::new(&arguments).arguments_for(&arguments, index)? } else { arguments.clone() };
+            let plan = share.resolve()?;
+            let urls = match &plan.own_nodes {
                 Some(own) => vec![String::new(); own.jobs.len()],
-                None => share.arguments.attach,
+                None => share.attach,
             };
             let images = std::slice::from_ref(&*IMAGE);
-            let manifest = describe_run(&resolved, String::new(), HostMachineSpecs::default(), urls, images);
+            let manifest = describe_run(&plan, String::new(), HostMachineSpecs::default(), urls, images);
             lists.push(ConditionList::of(&manifest));
             outcome.warnings.extend(manifest.warnings);
             outcome.not_reproduced = manifest.not_reproduced;

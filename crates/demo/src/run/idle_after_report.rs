@@ -15,9 +15,9 @@ use image_cloud_web::dashboard::run_totals::RunTotals;
 use crate::cluster::failure_scenario::{FailureCommand, RandomFailureScheduler};
 use crate::console::terminal;
 use crate::format::{format_latency, format_value, seconds_since, wrap_text};
+use crate::run::arguments::FailureInjectionMode;
 use crate::run::client_command::status_command;
 use crate::run::idle_load::{renew_loads, send_light_traffic, simulated_loads};
-use crate::run::options::FailureInjectionMode;
 use crate::run::scenario_driver::{POLL_INTERVAL, build_observation, execute_command};
 use crate::run::setup::PreparedLoadTest;
 
@@ -44,17 +44,17 @@ pub(crate) async fn keep_running(prepared: &PreparedLoadTest, start_unix_ms: u64
 }
 
 async fn inject_failures_and_print_events(prepared: &PreparedLoadTest, start_unix_ms: u64) {
-    let PreparedLoadTest { options, observer, own, .. } = prepared;
+    let PreparedLoadTest { plan, observer, own, .. } = prepared;
     let node_stdins = own.as_ref().map(|local_cluster| local_cluster.lock().inputs());
     // The scripted scenario is over, so the demo follows it with random failures, one node at a time. With `--failures
     // random`, the demo injects nothing, because the nodes fail by themselves.
-    let injects_failures = options.failures == FailureInjectionMode::Scenario;
+    let injects_failures = plan.failures == FailureInjectionMode::Scenario;
     let idle_since = now();
     let notice = running_notice(prepared);
     let live_stats = &prepared.answers;
     let run_totals = live_stats.totals().map(format_totals).unwrap_or_default();
     let elapsed_at_start = Duration::ZERO;
-    let mut random_failures = RandomFailureScheduler::new(options.seed, elapsed_at_start);
+    let mut random_failures = RandomFailureScheduler::new(plan.seed, elapsed_at_start);
 
     // A terminal shows the notice as part of its footer. A file or pipe gets it once.
     let mut screen = None;
@@ -104,7 +104,7 @@ async fn inject_failures_and_print_events(prepared: &PreparedLoadTest, start_uni
 
 /// Says that the nodes are still running, and how to reach them.
 fn running_notice(prepared: &PreparedLoadTest) -> String {
-    let failure_note = match prepared.options.failures {
+    let failure_note = match prepared.plan.failures {
         FailureInjectionMode::Scenario => ", and one fails now and then",
         FailureInjectionMode::Random if prepared.own.is_some() => ", and still fail at random",
         FailureInjectionMode::Random | FailureInjectionMode::None => "",

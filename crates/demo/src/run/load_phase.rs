@@ -40,10 +40,10 @@ use crate::load::share_workload::reconcile::ViewReconciliationTotals;
 use crate::load::verification_workers::{
     self, ResponseVerifyMode, VerdictBoard, VerificationQueue, VerificationStats, VerificationWorkers,
 };
+use crate::run::arguments::FailureInjectionMode;
 use crate::run::instruments::{Instruments, Measurements};
 use crate::run::node_conditions::fail_at_random;
 use crate::run::nodes_down::NodesDown;
-use crate::run::options::FailureInjectionMode;
 use crate::run::scenario_driver::{FailureScenarioDriver, watch_nodes};
 use crate::run::setup::PreparedLoadTest;
 
@@ -85,25 +85,25 @@ pub(crate) async fn run_load_into<S: RecordSink>(
     mut down: NodesDown,
     sink: S,
 ) -> Result<RecordedLoad<S>> {
-    let PreparedLoadTest { options, progress, observer, .. } = &*prepared;
-    let conditions = &options.arguments.conditions;
-    let plan = request_plan(prepared);
-    let total_requests = plan.total();
-    let shape = conditions.shape.shape(options.seed, conditions.team.share);
+    let PreparedLoadTest { plan, progress, observer, .. } = &*prepared;
+    let arguments = &plan.arguments;
+    let load_plan = request_plan(prepared);
+    let total_requests = load_plan.total();
+    let shape = arguments.shape(plan.seed, arguments.share);
     let warm_up_length = shape.warm_up_length;
-    let closed_loop_clients = options.arguments.rate.is_none().then_some(plan.clients);
+    let closed_loop_clients = plan.arguments.rate.is_none().then_some(load_plan.clients);
     let warm_up = WarmUp { length: warm_up_length, closed_loop_clients };
     let (threads, verification_queue, record_sender) = ResponseThreads::start(prepared, sink, warm_up)?;
 
     // Set up the clients. `start` is the start of the measured load, which follows the warm-up.
-    let limits = SharedClientLimits::new(conditions.duration, prepared.max_in_flight as usize, shape);
+    let limits = SharedClientLimits::new(arguments.duration, prepared.max_in_flight as usize, shape);
     let (stop_sender, stop_receiver) = watch::channel(false);
     // While this guard exists, a slow terminal cannot stall the load.
     let _non_blocking_output = NonBlockingOutput::begin();
     let monitor = GeneratorMonitor::start();
     let start = now() + warm_up_length;
     let start_unix_ms = observer.run_time_ms(start);
-    let context = client_context(prepared, plan, start, verification_queue, record_sender, stop_receiver);
+    let context = client_context(prepared, load_plan, start, verification_queue, record_sender, stop_receiver);
     let counters = context.counters.clone();
     // The demo's own nodes never move, and its clients must stay on their emulated links.
     if prepared.own.is_none() {
@@ -111,7 +111,7 @@ pub(crate) async fn run_load_into<S: RecordSink>(
     }
     let watcher = spawn(watch_nodes(observer.clone(), prepared.progress.clone(), start_unix_ms));
     // The clients start when this future is first awaited. `maybe_done` allows awaiting it again after it completes.
-    let mut clients_done = maybe_done(Box::pin(run_clients(context, limits.clone(), conditions.shape.warm_up)));
+    let mut clients_done = maybe_done(Box::pin(run_clients(context, limits.clone(), arguments.warm_up)));
     run_warm_up(prepared, signals, &mut clients_done, start).await;
 
     let instruments = Instruments::start(prepared, start, monitor)?;
@@ -141,7 +141,7 @@ async fn run_warm_up(
     clients_done: &mut (impl Future<Output = ()> + Unpin),
     start: MonotonicTime,
 ) {
-    let Some(warm_up) = prepared.options.arguments.conditions.shape.warm_up else { return };
+    let Some(warm_up) = prepared.plan.arguments.warm_up else { return };
     prepared.progress.println(&format!("warming up for {} s", warm_up.as_secs_f64()));
     let run_until_start = tokio::time::timeout(start.since(now()), clients_done);
     // The result can be ignored: after an interrupt, the next `run_until_interrupted` reports that interrupt again.
@@ -246,7 +246,7 @@ impl<S: RecordSink> ResponseThreads<S> {
 /// Returns the state that the clients of the measured load share.
 fn client_context(
     prepared: &PreparedLoadTest,
-    plan: LoadTestPlan,
+    load_plan: LoadTestPlan,
     start: MonotonicTime,
     queue: VerificationQueue,
     records: mpsc::Sender<LoadRequestRecord>,
@@ -263,10 +263,10 @@ fn client_context(
     };
     LoadTestContext {
         service: Arc::new(cluster.clone()),
-        plan,
+        plan: load_plan,
         pictures: prepared.pictures.clone(),
         model,
-        verify: prepared.options.arguments.verify,
+        verify: prepared.plan.arguments.verify,
         queue,
         counters: Arc::default(),
         stop,
@@ -285,20 +285,20 @@ fn stop_watcher(prepared: &PreparedLoadTest, watcher: &JoinHandle<()>, start_uni
 }
 
 fn request_plan(prepared: &PreparedLoadTest) -> LoadTestPlan {
-    let PreparedLoadTest { options, run, pictures, .. } = prepared;
-    let conditions = &options.arguments.conditions;
+    let PreparedLoadTest { plan, run, pictures, .. } = prepared;
+    let arguments = &plan.arguments;
     // Two machines can have the same run ID. Adding the machine's index keeps their request IDs distinct.
-    let run_id = match conditions.team.share {
+    let run_id = match arguments.share {
         Some(machine) => format!("{} {}", run.id, machine.index),
         None => run.id.clone(),
     };
     LoadTestPlan {
-        seed: options.seed,
+        seed: plan.seed,
         run_id,
         clients: run.clients,
         // With `--duration`, only the time limits the number of requests.
-        requests_each: if conditions.duration.is_some() { u32::MAX } else { run.requests_each },
-        mix: options.arguments.op,
+        requests_each: if arguments.duration.is_some() { u32::MAX } else { run.requests_each },
+        mix: plan.arguments.op,
         pictures: pictures.len(),
         labelled: (0..pictures.len()).filter(|&index| pictures[index].takes_label).collect(),
     }
@@ -307,7 +307,7 @@ fn request_plan(prepared: &PreparedLoadTest) -> LoadTestPlan {
 fn image_checker(prepared: &PreparedLoadTest) -> ImageChecker {
     let cluster_key = match &prepared.own {
         Some(local_cluster) => Some(ClusterKey::new(local_cluster.lock().key().0)),
-        None => prepared.options.cluster_key.as_ref().map(|key| ClusterKey::new(key.0)),
+        None => prepared.plan.cluster_key.as_ref().map(|key| ClusterKey::new(key.0)),
     };
     ImageChecker { cluster_key, limits: ImageSizeLimits::default() }
 }
@@ -318,14 +318,14 @@ fn scenario_driver(
     start: MonotonicTime,
     total_requests: u64,
 ) -> FailureScenarioDriver {
-    let PreparedLoadTest { options, cluster, observer, progress, own, .. } = prepared;
-    let conditions = &options.arguments.conditions;
+    let PreparedLoadTest { plan, cluster, observer, progress, own, .. } = prepared;
+    let arguments = &plan.arguments;
     let node_stdins = own.as_ref().map(|local_cluster| local_cluster.lock().inputs());
     // The demo can end a failure only through a node's stdin. For attached nodes, it estimates the length in advance.
     let ending = if node_stdins.is_some() { FailureEndTrigger::OnCommand } else { FailureEndTrigger::Estimated };
-    let scenario = (options.failures == FailureInjectionMode::Scenario).then(|| {
+    let scenario = (plan.failures == FailureInjectionMode::Scenario).then(|| {
         FailureScenario::new(FailureScenarioSettings { total: total_requests, ending })
-            .with_timing(conditions.duration, conditions.fail_for)
+            .with_timing(arguments.duration, arguments.fail_for)
     });
     FailureScenarioDriver {
         cluster: cluster.clone(),
@@ -355,13 +355,13 @@ async fn recover(
     total_requests: u64,
     down: &NodesDown,
 ) -> Recovery {
-    let conditions = &prepared.options.arguments.conditions;
+    let arguments = &prepared.plan.arguments;
     // The overhang is how long a failure may outlast the load. Remote failures are those that another machine or the
     // nodes themselves inject.
-    let remote_overhang = conditions.team.remote_failure_overhang;
-    let failures_end_within = remote_overhang.unwrap_or(conditions.failure_overhang());
+    let remote_overhang = arguments.remote_failure_overhang;
+    let failures_end_within = remote_overhang.unwrap_or(arguments.failure_overhang());
     let timeout = RECOVERY_TIMEOUT + failures_end_within;
-    let injects_failures = prepared.options.failures != FailureInjectionMode::None || !down.is_empty();
+    let injects_failures = prepared.plan.failures != FailureInjectionMode::None || !down.is_empty();
 
     let mut recovery = Recovery { all_recovered: true, view_counts: None };
     if injects_failures || remote_overhang.is_some() {
@@ -369,7 +369,7 @@ async fn recover(
         // Only the machine that injected the failures knows which nodes must return.
         recovery.all_recovered = has_recovered || !injects_failures;
     }
-    if prepared.own.is_none() && fail_at_random(&prepared.observer.reported_settings(), &prepared.options) {
+    if prepared.own.is_none() && fail_at_random(&prepared.observer.reported_settings(), &prepared.plan) {
         wait_for_random_failures(prepared).await;
     }
     if let Some(workload) = &prepared.share {
@@ -475,7 +475,7 @@ fn take_report_notes(
     prepared: &mut PreparedLoadTest,
     is_interrupted: bool,
 ) -> Vec<String> {
-    let PreparedLoadTest { options, run, host, notes, own, .. } = prepared;
+    let PreparedLoadTest { plan, run, host, notes, own, .. } = prepared;
     let mut notes = std::mem::take(notes);
     if let Some(local_cluster) = own {
         notes.push(format!("the load generator, verification and the nodes compete for {} cores", host.cores));
@@ -484,7 +484,7 @@ fn take_report_notes(
         }
     }
 
-    if options.arguments.op.is_sharing() {
+    if plan.arguments.op.is_sharing() {
         if is_interrupted {
             notes.push("the view counts were not checked, because the run was interrupted".to_owned());
         }
@@ -506,17 +506,14 @@ fn take_report_notes(
 
 /// Explains why any of the scenario's failures did not happen.
 fn scenario_warnings(driver: &FailureScenarioDriver, prepared: &PreparedLoadTest, is_interrupted: bool) -> Vec<String> {
-    let PreparedLoadTest { options, run, .. } = prepared;
+    let PreparedLoadTest { plan, run, .. } = prepared;
     let mut warnings = Vec::new();
     // The scenario fails the coordinator, and then another node if there is one.
     let planned = if run.nodes > 1 { 2 } else { 1 };
     let injected = driver.commanded;
     if driver.scenario.is_some() && injected < planned && !is_interrupted {
-        let next_step = if options.arguments.conditions.duration.is_some() {
-            "use a longer --duration"
-        } else {
-            "send more requests"
-        };
+        let next_step =
+            if plan.arguments.duration.is_some() { "use a longer --duration" } else { "send more requests" };
         let reason = match driver.quorum_skip_reason() {
             Some(reason) => reason,
             None if driver.has_failed_command() => "a node did not accept the command; hint: see the notes".to_owned(),

@@ -3,8 +3,9 @@
 //! A run's *record* is its raw data, from which the *report* is computed. `prepared.own` holds the nodes that the demo
 //! started itself. It is `None` for an *attached* cluster, which was already running (`--attach`).
 
+pub(crate) mod argument_parts;
+pub(crate) mod arguments;
 mod client_command;
-pub(crate) mod conditions;
 pub mod dashboard;
 pub(crate) mod describe;
 pub(crate) mod idle_after_report;
@@ -13,15 +14,12 @@ mod instruments;
 pub(crate) mod load_phase;
 mod node_conditions;
 pub(crate) mod nodes_down;
-pub(crate) mod options;
 pub(crate) mod resolve;
 pub(crate) mod scenario_driver;
 pub(crate) mod setup;
 mod setup_error;
 mod setup_images;
-pub(crate) mod shape_arguments;
-pub(crate) mod spec;
-pub(crate) mod team_arguments;
+pub(crate) mod value_parsers;
 
 use std::path::Path;
 
@@ -32,12 +30,11 @@ use image_cloud_base::terminal::{StandardStream, accepts_escape_codes};
 use image_cloud_protocol::event::{NodeEvent, NodeEventKind};
 use image_cloud_web::dashboard::with_report_path;
 
+use self::arguments::DemoArguments;
 use self::instruments::Measurements;
 use self::load_phase::{RecordedLoad, run_load_into};
 use self::nodes_down::NodesDown;
-use self::options::DemoArguments;
 use self::setup::{PreparedLoadTest, prepare_run};
-use self::spec::RunSpec;
 use crate::analyze::report::RunReport;
 use crate::analyze::run_analysis::report_of;
 use crate::analyze::threshold::ThresholdMetric;
@@ -128,9 +125,9 @@ pub(crate) fn announce_replacement(directory: &Path, prepared: &PreparedLoadTest
 }
 
 /// Performs the run and returns its exit code.
-pub(crate) async fn run(spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Result<u8> {
+pub(crate) async fn run(arguments: &DemoArguments, signals: &ShutdownSignalWatcher) -> Result<u8> {
     let start = async {
-        let (prepared, manifest) = prepare_run(spec.resolve()?).await?;
+        let (prepared, manifest) = prepare_run(arguments.resolve()?).await?;
         let down = NodesDown::begin(&prepared).await?;
         anyhow::Ok((down, prepared, manifest))
     };
@@ -147,12 +144,12 @@ pub(crate) async fn run(spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Resu
     let report = report_of(&finished.record);
     prepared.progress.end();
     show_on_live_page(&prepared, &report);
-    let summary = finished.publish(&report, &prepared.options.arguments)?;
+    let summary = finished.publish(&report, &prepared.plan.arguments)?;
     if let Some(signal) = interrupted_by {
         return Ok(signal.exit_code());
     }
 
-    let arguments = &prepared.options.arguments;
+    let arguments = &prepared.plan.arguments;
     if arguments.keeps_running(terminal::is_terminal()) {
         let keep_alive = idle_after_report::keep_running(&prepared, report.run.started_unix_ms);
         let is_interrupted = signals.run_until_interrupted(keep_alive).await.is_err();
@@ -167,7 +164,7 @@ pub(crate) async fn run(spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Resu
 
 fn show_on_live_page(prepared: &PreparedLoadTest, report: &RunReport) {
     let live_stats = &prepared.answers;
-    let summary = dashboard::final_summary(&report.story, prepared.options.arguments.op);
+    let summary = dashboard::final_summary(&report.story, prepared.plan.arguments.op);
     live_stats.set_final_totals(headline::run_totals(&report.metrics));
     live_stats.finish(with_report_path(summary, &prepared.directory));
 }
@@ -183,7 +180,7 @@ fn collect_measurements(
     let Measurements { writes, generator_limits, pauses_ms, mut processors, .. } = measurements;
     let start_ms = result.start_unix_ms;
     // A node finds its worker limit only under load.
-    let node_warnings = node_conditions::record(&mut manifest, &prepared.options, &prepared.observer);
+    let node_warnings = node_conditions::record(&mut manifest, &prepared.plan, &prepared.observer);
     result.notes.extend(node_warnings.iter().cloned());
     manifest.warnings.extend(node_warnings);
     // A short run ends before the quota is first measured.
@@ -292,7 +289,7 @@ mod tests {
     fn only_poisson_arrivals_are_random() {
         for (arrivals, seed) in [("uniform", None), ("poisson", Some(7))] {
             let arguments = parse_arguments(&["--rate", "5", "--arrivals", arrivals]);
-            assert_eq!(arguments.conditions.shape.shape(7, None).poisson_seed, seed);
+            assert_eq!(arguments.shape(7, None).poisson_seed, seed);
         }
     }
 

@@ -8,7 +8,8 @@ use image_cloud_client::observe::describe_events::format_nodes;
 use image_cloud_protocol::id::NodeId;
 use image_cloud_protocol::reported_settings::{CURRENT_BUILD, DEBUG_BUILD, RELEASE_BUILD, ReportedSettings};
 
-use super::options::{ClusterTarget, DemoRunOptions, FailureInjectionMode};
+use super::arguments::FailureInjectionMode;
+use super::resolve::{ClusterTarget, RunPlan};
 use crate::cluster::observer::DemoClusterObserver;
 use crate::record::manifest::RunManifest;
 
@@ -20,25 +21,21 @@ const UNWANTED_RANDOM_FAILURES: &str = "the attached nodes fail at random, which
 type SettingsByNode = BTreeMap<NodeId, ReportedSettings>;
 
 /// Records what the nodes have reported so far, in place of their earlier reports. Returns the warnings.
-pub(super) fn record(
-    manifest: &mut RunManifest,
-    options: &DemoRunOptions,
-    observer: &DemoClusterObserver,
-) -> Vec<String> {
+pub(super) fn record(manifest: &mut RunManifest, plan: &RunPlan, observer: &DemoClusterObserver) -> Vec<String> {
     let reported = observer.reported_settings();
     manifest.details.get_or_insert_default().node_builds = list(&reported, |node| node.build.clone());
     manifest.cluster.worker_limits = observer.worker_limits();
 
     let mut warnings = Vec::new();
-    if matches!(options.target, ClusterTarget::Attached { .. }) {
+    if matches!(plan.target, ClusterTarget::Attached { .. }) {
         manifest.conditions.nodes = observer.node_conditions();
         let details = manifest.details.get_or_insert_default();
         details.waiting_per_worker = list(&reported, |node| node.waiting_per_worker);
         details.attached_strategies = list(&reported, |node| node.strategy.clone());
 
-        let has_random_failures = fail_at_random(&reported, options);
-        record_attached_failures(manifest, options, has_random_failures);
-        warnings.extend(failure_warning(options, has_random_failures).map(str::to_owned));
+        let has_random_failures = fail_at_random(&reported, plan);
+        record_attached_failures(manifest, plan, has_random_failures);
+        warnings.extend(failure_warning(plan, has_random_failures).map(str::to_owned));
     }
     warnings.extend(build_warning(&reported, CURRENT_BUILD));
 
@@ -60,17 +57,13 @@ fn list<T>(reported: &SettingsByNode, value: impl Fn(&ReportedSettings) -> Optio
 }
 
 /// Returns whether any attached node fails at random. For a node that does not say, `--failures random` is believed.
-pub(super) fn fail_at_random(reported: &SettingsByNode, options: &DemoRunOptions) -> bool {
-    let is_claimed = options.arguments.failures == Some(FailureInjectionMode::Random);
+pub(super) fn fail_at_random(reported: &SettingsByNode, plan: &RunPlan) -> bool {
+    let is_claimed = plan.arguments.failures == Some(FailureInjectionMode::Random);
     reported.values().any(|node| node.random_failures.unwrap_or(is_claimed))
 }
 
-pub(super) fn record_attached_failures(
-    manifest: &mut RunManifest,
-    options: &DemoRunOptions,
-    has_random_failures: bool,
-) {
-    let mode = match options.failures {
+pub(super) fn record_attached_failures(manifest: &mut RunManifest, plan: &RunPlan, has_random_failures: bool) {
+    let mode = match plan.failures {
         FailureInjectionMode::Scenario => FailureInjectionMode::Scenario,
         _ if has_random_failures => FailureInjectionMode::Random,
         _ => FailureInjectionMode::None,
@@ -87,8 +80,8 @@ fn set_not_reproduced(manifest: &mut RunManifest, condition: &str, is_listed: bo
     }
 }
 
-fn failure_warning(options: &DemoRunOptions, has_random_failures: bool) -> Option<&'static str> {
-    match options.arguments.failures? {
+fn failure_warning(plan: &RunPlan, has_random_failures: bool) -> Option<&'static str> {
+    match plan.arguments.failures? {
         FailureInjectionMode::Random if !has_random_failures => Some(NO_RANDOM_FAILURES),
         FailureInjectionMode::None if has_random_failures => Some(UNWANTED_RANDOM_FAILURES),
         _ => None,
@@ -131,13 +124,13 @@ mod tests {
             ("scenario", json!([true, null]), "scenario and random", None),
         ] {
             let arguments = parse_arguments(&["--attach", "h:1", "--op", "label", "--failures", mode]);
-            let options = DemoRunOptions::resolve(arguments, 1).unwrap();
+            let plan = arguments.resolve().unwrap();
             let mut manifest = manifest();
             manifest.run.attached.push("h:1".to_owned());
-            let has_random_failures = fail_at_random(&reports("random_failures", &nodes), &options);
-            record_attached_failures(&mut manifest, &options, has_random_failures);
+            let has_random_failures = fail_at_random(&reports("random_failures", &nodes), &plan);
+            record_attached_failures(&mut manifest, &plan, has_random_failures);
             assert_eq!(ConditionList::of(&manifest).text("failures"), expected, "{mode} on {nodes}");
-            assert_eq!(failure_warning(&options, has_random_failures), warning, "{mode} on {nodes}");
+            assert_eq!(failure_warning(&plan, has_random_failures), warning, "{mode} on {nodes}");
         }
     }
 

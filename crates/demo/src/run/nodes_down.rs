@@ -14,7 +14,7 @@ use image_cloud_protocol::id::NodeId;
 use image_cloud_protocol::state_sync::SimulateFailureRequest;
 use image_cloud_protocol::time::MonotonicTime;
 
-use super::conditions::ConditionArguments;
+use super::arguments::DemoArguments;
 use super::scenario_driver::{FailureScenarioDriver, POLL_INTERVAL, execute_command};
 use super::setup::{PreparedLoadTest, SetupError, wait_for_all_nodes};
 use crate::cluster::failure_scenario::FailureCommand;
@@ -38,20 +38,20 @@ pub(crate) struct NodesDown {
 impl NodesDown {
     /// Fails the nodes, if any, and brings the observer up to date, so that the load can start at once.
     pub async fn begin(prepared: &PreparedLoadTest) -> Result<NodesDown> {
-        let PreparedLoadTest { options, observer, progress, own, .. } = prepared;
-        let conditions = &options.arguments.conditions;
+        let PreparedLoadTest { plan, observer, progress, own, .. } = prepared;
+        let arguments = &plan.arguments;
         let is_attached = own.is_none();
-        if is_attached && conditions.down.is_some() {
+        if is_attached && arguments.down.is_some() {
             // The setup has checked the nodes, but one may have failed while the run waited for other client machines.
             wait_for_all_nodes(observer, &prepared.run, progress).await?;
         } else {
             observer.poll().await;
         }
 
-        let nodes = choose_nodes(conditions, &observer.snapshot());
+        let nodes = choose_nodes(arguments, &observer.snapshot());
         let mut recover_at = None;
-        if is_attached && let Some(until_last_request) = conditions.down_duration() {
-            let last_request_timeout = conditions.failure_overhang();
+        if is_attached && let Some(until_last_request) = arguments.down_duration() {
+            let last_request_timeout = arguments.failure_overhang();
             recover_at = Some(now() + until_last_request + last_request_timeout);
         }
         let duration = failure_duration(recover_at);
@@ -124,15 +124,15 @@ async fn let_cluster_settle(prepared: &PreparedLoadTest) {
 ///
 /// A sweep (a series of runs to compare) goes by ID alone. Nodes differ in speed, so all of its runs must fail the same
 /// nodes, whichever of them is the coordinator.
-fn choose_nodes(conditions: &ConditionArguments, snapshot: &PolledClusterState) -> Vec<NodeId> {
+fn choose_nodes(arguments: &DemoArguments, snapshot: &PolledClusterState) -> Vec<NodeId> {
     let mut nodes: Vec<NodeId> = snapshot.nodes.keys().copied().collect();
-    if conditions.team.sweep_id.is_none()
+    if arguments.sweep_id.is_none()
         && let Some(coordinator) = snapshot.coordinator
     {
         // `false` sorts first, so this moves the coordinator to the front.
         nodes.sort_by_key(|node| *node != coordinator.node);
     }
-    nodes.truncate(conditions.down.unwrap_or(0).into());
+    nodes.truncate(arguments.down.unwrap_or(0).into());
     nodes
 }
 
@@ -163,7 +163,7 @@ mod tests {
     use image_cloud_protocol::status::{ElectedCoordinator, NodeState};
 
     use super::*;
-    use crate::run::spec::RunSpec;
+    use crate::run::arguments::DemoArguments;
     use crate::test_fixtures::parse_arguments;
 
     #[test]
@@ -172,13 +172,13 @@ mod tests {
             nodes: (1..=5).map(|node| (NodeId(node), Some(NodeState::Active))).collect(),
             coordinator: Some(ElectedCoordinator { term: Term(1), node: NodeId(4) }),
         };
-        let mut spec = RunSpec::from(parse_arguments(&["--nodes", "5", "--down", "2"]));
-        assert_eq!(choose_nodes(&spec.arguments.conditions, &snapshot), [4, 1].map(NodeId));
+        let mut arguments = parse_arguments(&["--nodes", "5", "--down", "2"]);
+        assert_eq!(choose_nodes(&arguments, &snapshot), [4, 1].map(NodeId));
 
-        spec.arguments.conditions.team.sweep_id = Some("sweep".to_owned());
-        let json = serde_json::to_string(&(spec.shared_options(), spec.local_options())).unwrap();
+        arguments.sweep_id = Some("sweep".to_owned());
+        let json = serde_json::to_string(&(arguments.shared_options(), arguments.local_options())).unwrap();
         let (shared, local) = serde_json::from_str(&json).unwrap();
-        let child = RunSpec::from_parts(shared, local).unwrap();
-        assert_eq!(choose_nodes(&child.arguments.conditions, &snapshot), [1, 2].map(NodeId));
+        let child = DemoArguments::from_parts(shared, local).unwrap();
+        assert_eq!(choose_nodes(&child, &snapshot), [1, 2].map(NodeId));
     }
 }

@@ -40,11 +40,10 @@ use crate::record::manifest::RunManifest;
 use crate::record::settings::{LoadTestSettings, RunConditions};
 use crate::record::{earlier_run, run_directory};
 use crate::render::text;
-use crate::run::conditions::ConditionArguments;
+use crate::run::arguments::DemoArguments;
 use crate::run::describe::describe_run;
-use crate::run::options::{ClusterTarget, DemoArguments, DemoRunOptions};
-use crate::run::resolve::ResolvedRun;
 use crate::run::resolve::own_nodes::OwnNodes;
+use crate::run::resolve::{ClusterTarget, RunPlan};
 use crate::run::scenario_driver::POLL_INTERVAL;
 use crate::run::setup_images::load_or_generate_images;
 use crate::run::{dashboard, node_conditions};
@@ -59,7 +58,7 @@ const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(2);
 
 /// The state of a run that is ready to start its load.
 pub(crate) struct PreparedLoadTest {
-    pub options: DemoRunOptions,
+    pub plan: RunPlan,
     /// Run settings, for the report.
     pub run: LoadTestSettings,
     /// The conditions of the experiment, for the report.
@@ -97,12 +96,12 @@ pub(crate) const NO_TOKEN: &str = "the cluster requires the admin token; hint: r
 
 /// Prepares a run, and returns it with its manifest, which still lacks the measurements. Dropping the future stops
 /// everything it has started.
-pub(crate) async fn prepare_run(resolved: ResolvedRun) -> Result<(PreparedLoadTest, RunManifest)> {
-    let (mut prepared, mut manifest) = start_and_connect(resolved).await?;
+pub(crate) async fn prepare_run(plan: RunPlan) -> Result<(PreparedLoadTest, RunManifest)> {
+    let (mut prepared, mut manifest) = start_and_connect(plan).await?;
     wait_until_ready(&mut prepared).await?;
     if prepared.own.is_none() {
         // The settings of attached nodes are known only now that the nodes have responded.
-        let warnings = node_conditions::record(&mut manifest, &prepared.options, &prepared.observer);
+        let warnings = node_conditions::record(&mut manifest, &prepared.plan, &prepared.observer);
         prepared.run = manifest.run.clone();
         prepared.conditions = manifest.conditions.clone();
         for warning in &warnings {
@@ -110,15 +109,15 @@ pub(crate) async fn prepare_run(resolved: ResolvedRun) -> Result<(PreparedLoadTe
         }
         print_result(&text::render_manifest_header(&manifest));
     }
-    if prepared.options.arguments.op.is_sharing() {
+    if prepared.plan.arguments.op.is_sharing() {
         prepared.share = Some(Arc::new(register_users(&prepared).await?));
     }
     Ok((prepared, manifest))
 }
 
 /// Loads the images, starts or finds the nodes, and creates their clients. The nodes may not be ready yet.
-async fn start_and_connect(resolved: ResolvedRun) -> Result<(PreparedLoadTest, RunManifest)> {
-    let arguments = &resolved.options.arguments;
+async fn start_and_connect(plan: RunPlan) -> Result<(PreparedLoadTest, RunManifest)> {
+    let arguments = &plan.arguments;
     let run_id = run_directory::run_id(unix_millis(), std::process::id());
     let host = host_info();
     let echo = if std::env::var_os("RUST_LOG").is_some() { NodeLogEcho::On } else { NodeLogEcho::Off };
@@ -128,19 +127,18 @@ async fn start_and_connect(resolved: ResolvedRun) -> Result<(PreparedLoadTest, R
     // Measuring the system's timers blocks briefly, so do it before the load.
     image_cloud_base::timer::calibrate();
 
-    let (images, mut notes) = load_or_generate_images(&resolved).await?;
-    notes.extend(resolved.own_nodes.as_ref().and_then(|own| own.election_note.clone()));
+    let (images, mut notes) = load_or_generate_images(&plan).await?;
+    notes.extend(plan.own_nodes.as_ref().and_then(|own| own.election_note.clone()));
     for note in &notes {
         progress.println(note);
     }
     let directory = run_directory::create(arguments.out.as_deref(), &run_id)?;
 
-    let TargetNodes { local_cluster, client_settings } =
-        start_or_find_nodes(&resolved, &run_id, &directory, echo).await?;
-    check_down_leaves_a_node(&arguments.conditions, client_settings.nodes.len())?;
+    let TargetNodes { local_cluster, client_settings } = start_or_find_nodes(&plan, &run_id, &directory, echo).await?;
+    check_down_leaves_a_node(&arguments, client_settings.nodes.len())?;
 
     let node_urls = client_settings.nodes.iter().map(|node| node.url.clone()).collect();
-    let mut manifest = describe_run(&resolved, run_id, host.clone(), node_urls, &images);
+    let mut manifest = describe_run(&plan, run_id, host.clone(), node_urls, &images);
     manifest.processors.quota_cores = cpu_quota().map(|quota| quota.cores);
     for warning in &manifest.warnings {
         print_warning(warning);
@@ -154,8 +152,8 @@ async fn start_and_connect(resolved: ResolvedRun) -> Result<(PreparedLoadTest, R
     let max_in_flight = max_in_flight(arguments, manifest.run.nodes, open_file_limit);
     let upload_limit = (max_in_flight * CONNECTIONS_PER_REQUEST) as usize;
     let load_settings = ClientSettings { upload_limit, ..client_settings.clone() };
-    let cluster = connect(load_settings.clone(), &arguments.conditions)?;
-    let load_client = connect_load_client(load_settings, &arguments.conditions)?;
+    let cluster = connect(load_settings.clone(), &arguments)?;
+    let load_client = connect_load_client(load_settings, &arguments)?;
     let observer = Arc::new(DemoClusterObserver::new(client_settings.clone()).context("cannot set up the client")?);
     let page = if arguments.no_page {
         None
@@ -164,7 +162,7 @@ async fn start_and_connect(resolved: ResolvedRun) -> Result<(PreparedLoadTest, R
     };
 
     let prepared = PreparedLoadTest {
-        options: resolved.options,
+        plan,
         run: manifest.run.clone(),
         conditions: manifest.conditions.clone(),
         max_in_flight,
@@ -186,7 +184,7 @@ async fn start_and_connect(resolved: ResolvedRun) -> Result<(PreparedLoadTest, R
 
 fn progress_display(arguments: &DemoArguments, echo: NodeLogEcho) -> ProgressDisplay {
     let bar = if echo == NodeLogEcho::On { ProgressBarVisibility::Hidden } else { arguments.progress_bar() };
-    match arguments.conditions.duration {
+    match arguments.duration {
         Some(duration) => ProgressDisplay::timed(duration, bar),
         None => ProgressDisplay::new(arguments.total(), bar),
     }
@@ -200,19 +198,13 @@ struct TargetNodes {
     client_settings: ClientSettings,
 }
 
-async fn start_or_find_nodes(
-    resolved: &ResolvedRun,
-    run_id: &str,
-    directory: &Path,
-    echo: NodeLogEcho,
-) -> Result<TargetNodes> {
-    let options = &resolved.options;
-    if let ClusterTarget::Attached { addresses } = &options.target {
-        let client_settings = discover_nodes(addresses, options).await?;
+async fn start_or_find_nodes(plan: &RunPlan, run_id: &str, directory: &Path, echo: NodeLogEcho) -> Result<TargetNodes> {
+    if let ClusterTarget::Attached { addresses } = &plan.target {
+        let client_settings = discover_nodes(addresses, plan).await?;
         return Ok(TargetNodes { local_cluster: None, client_settings });
     }
-    let own = resolved.own_nodes.as_ref().context("the run has no nodes to start")?;
-    start_own_nodes(own, options.seed, run_id, directory, echo)
+    let own = plan.own_nodes.as_ref().context("the run has no nodes to start")?;
+    start_own_nodes(own, plan.seed, run_id, directory, echo)
 }
 
 fn start_own_nodes(
@@ -224,7 +216,7 @@ fn start_own_nodes(
 ) -> Result<TargetNodes> {
     let nodes = own.jobs.len() as u16;
     earlier_run::rotate_logs(directory, nodes).context("cannot rename the old node logs in --out")?;
-    let plan = LocalClusterSettings {
+    let cluster_settings = LocalClusterSettings {
         nodes,
         // This is only a default, which each node's entry in `own.jobs` overrides.
         workers: own.jobs.first().map_or(1, |jobs| jobs.workers),
@@ -234,14 +226,14 @@ fn start_own_nodes(
         logs: directory.to_owned(),
         echo,
     };
-    let local_cluster = LocalCluster::start_configured(&plan, &own.jobs, own.settings.clone())
+    let local_cluster = LocalCluster::start_configured(&cluster_settings, &own.jobs, own.settings.clone())
         .map_err(|error| SetupError::Unavailable(error.to_string()))?;
     let client_settings = local_cluster.client_settings(seed);
     Ok(TargetNodes { local_cluster: Some(SharedLocalCluster::from(local_cluster)), client_settings })
 }
 
-fn check_down_leaves_a_node(conditions: &ConditionArguments, node_count: usize) -> Result<(), SetupError> {
-    if let Some(down) = conditions.down
+fn check_down_leaves_a_node(arguments: &DemoArguments, node_count: usize) -> Result<(), SetupError> {
+    if let Some(down) = arguments.down
         && usize::from(down) >= node_count
     {
         let nodes = format_count(node_count as u64, "node");
@@ -256,38 +248,38 @@ fn max_in_flight(arguments: &DemoArguments, nodes: usize, open_file_limit: u64) 
     if arguments.rate.is_none() {
         return arguments.concurrent_requests();
     }
-    let usable_files = open_file_limit / u64::from(arguments.conditions.sockets_per_connection());
+    let usable_files = open_file_limit / u64::from(arguments.sockets_per_connection());
     generator_limits::open_loop_in_flight(arguments.clients, nodes, usable_files)
 }
 
-fn connect(settings: ClientSettings, conditions: &ConditionArguments) -> Result<Cluster> {
+fn connect(settings: ClientSettings, arguments: &DemoArguments) -> Result<Cluster> {
     let cluster = Cluster::new(settings).context("cannot set up the client")?;
-    Ok(cluster.with_placement(conditions.placement))
+    Ok(cluster.with_placement(arguments.placement))
 }
 
 /// Creates a separate client for the load if the run has emulated links or a `--timeout`, which must not affect
 /// commands.
 fn connect_load_client(
     mut settings: ClientSettings,
-    conditions: &ConditionArguments,
+    arguments: &DemoArguments,
 ) -> Result<Option<(Cluster, Vec<EmulatedLink>)>> {
-    let links = emulate_links(conditions, &mut settings.nodes).context("cannot emulate the network links")?;
-    if links.is_empty() && conditions.shape.timeout.is_none() {
+    let links = emulate_links(arguments, &mut settings.nodes).context("cannot emulate the network links")?;
+    if links.is_empty() && arguments.timeout.is_none() {
         return Ok(None);
     }
-    if let Some(timeout) = conditions.shape.timeout {
+    if let Some(timeout) = arguments.timeout {
         settings.request_deadline = timeout;
     }
-    let cluster = connect(settings, conditions)?;
+    let cluster = connect(settings, arguments)?;
     Ok(Some((cluster, links)))
 }
 
 /// Starts the links that the flags ask for, and replaces each local node's address with that of its link.
-fn emulate_links(conditions: &ConditionArguments, nodes: &mut [NodeAddress]) -> Result<Vec<EmulatedLink>> {
+fn emulate_links(arguments: &DemoArguments, nodes: &mut [NodeAddress]) -> Result<Vec<EmulatedLink>> {
     let mut links = Vec::new();
     for (index, node) in nodes.iter_mut().enumerate() {
         // Either all nodes have an emulated link or none has.
-        let Some(shape) = conditions.link(index) else { break };
+        let Some(shape) = arguments.link(index) else { break };
         let link = EmulatedLink::start(node.url.trim_start_matches("http://").parse()?, shape)?;
         node.url = format!("http://{}", link.address);
         links.push(link);
@@ -297,7 +289,7 @@ fn emulate_links(conditions: &ConditionArguments, nodes: &mut [NodeAddress]) -> 
 
 /// Returns the settings for all members of the attached cluster, including those that are down, so that the user needs
 /// to specify only one.
-pub(crate) async fn discover_nodes(addresses: &[String], options: &DemoRunOptions) -> Result<ClientSettings> {
+pub(crate) async fn discover_nodes(addresses: &[String], plan: &RunPlan) -> Result<ClientSettings> {
     let mut nodes = Vec::new();
     for (index, address) in addresses.iter().enumerate() {
         let is_duplicate = addresses[..index].contains(address);
@@ -305,8 +297,8 @@ pub(crate) async fn discover_nodes(addresses: &[String], options: &DemoRunOption
             nodes.push(address.parse()?);
         }
     }
-    let credentials = options.credentials.clone();
-    let mut settings = ClientSettings { credentials, ..ClientSettings::new(nodes, options.seed) };
+    let credentials = plan.credentials.clone();
+    let mut settings = ClientSettings { credentials, ..ClientSettings::new(nodes, plan.seed) };
     let cluster = Cluster::new(ClientSettings { query_timeout: DISCOVERY_TIMEOUT, ..settings.clone() });
     let cluster = cluster.context("cannot set up the client")?;
 
@@ -334,8 +326,8 @@ pub(crate) async fn discover_nodes(addresses: &[String], options: &DemoRunOption
 /// Waits until every node is Active and a coordinator is confirmed. For an attached cluster, one Active node is enough,
 /// unless `--down` sets the number of failed nodes.
 async fn wait_until_ready(prepared: &mut PreparedLoadTest) -> Result<()> {
-    let PreparedLoadTest { options, run, progress, observer, own, .. } = prepared;
-    if own.is_none() && options.arguments.conditions.down.is_some() {
+    let PreparedLoadTest { plan, run, progress, observer, own, .. } = prepared;
+    if own.is_none() && plan.arguments.down.is_some() {
         return wait_for_all_nodes(observer, run, progress).await;
     }
     let start_unix_ms = observer.now_ms();
@@ -429,14 +421,14 @@ pub(super) async fn wait_for_all_nodes(
 
 /// Registers a user for each client, for `--op share`.
 async fn register_users(prepared: &PreparedLoadTest) -> Result<ShareWorkload> {
-    let PreparedLoadTest { options, run, pictures, cluster, progress, .. } = prepared;
-    let plan = ShareWorkloadPlan { seed: options.seed, clients: run.clients, requests_each: run.requests_each };
-    let share = ShareWorkload::setup(plan, cluster.clone(), pictures.clone(), &run.id).await?;
+    let PreparedLoadTest { plan, run, pictures, cluster, progress, .. } = prepared;
+    let workload = ShareWorkloadPlan { seed: plan.seed, clients: run.clients, requests_each: run.requests_each };
+    let share = ShareWorkload::setup(workload, cluster.clone(), pictures.clone(), &run.id).await?;
     progress.println(&format!(
         "{} registered; {} of them will encrypt {}",
         format_count(run.clients.into(), "user"),
-        plan.owners(),
-        format_count(plan.images().into(), "image")
+        workload.owners(),
+        format_count(workload.images().into(), "image")
     ));
     Ok(share)
 }

@@ -6,17 +6,17 @@ use anyhow::{Context, Result};
 use image_cloud_base::task::spawn_blocking;
 use image_cloud_image::ImageSizeLimits;
 
-use super::resolve::ResolvedRun;
+use super::resolve::RunPlan;
 use super::setup_error::SetupError;
 use crate::format::format_count;
 use crate::load::input_images::{self, InputImage};
 
 /// Loads images from the user's directory, or generates them. Also returns notes that name the skipped files.
-pub(super) async fn load_or_generate_images(resolved: &ResolvedRun) -> Result<(Vec<InputImage>, Vec<String>)> {
-    let directory = resolved.options.arguments.images.clone();
-    let mix = resolved.options.arguments.op;
-    let limits = input_limits(resolved);
-    let seed = resolved.options.seed;
+pub(super) async fn load_or_generate_images(plan: &RunPlan) -> Result<(Vec<InputImage>, Vec<String>)> {
+    let directory = plan.arguments.images.clone();
+    let mix = plan.arguments.op;
+    let limits = input_limits(plan);
+    let seed = plan.seed;
     // Generating the eight images takes about a second of CPU time, so use a blocking thread.
     let task = spawn_blocking(move || {
         let mut skipped_by_reason = BTreeMap::<_, Vec<_>>::new();
@@ -45,12 +45,12 @@ pub(super) async fn load_or_generate_images(resolved: &ResolvedRun) -> Result<(V
 
 /// Returns the limits for input images. An image must fit both the nodes' configured limits and the default limits,
 /// which verification uses.
-fn input_limits(resolved: &ResolvedRun) -> ImageSizeLimits {
+fn input_limits(plan: &RunPlan) -> ImageSizeLimits {
     /// Converts MiB to bytes.
     const MIB_SHIFT: u32 = 20;
 
     let mut limits = ImageSizeLimits::default();
-    let Some(own) = &resolved.own_nodes else { return limits };
+    let Some(own) = &plan.own_nodes else { return limits };
     let configured = &own.settings.limits;
     limits.original_bytes = limits.original_bytes.min(configured.original_mib << MIB_SHIFT);
     limits.pixels = limits.pixels.min(configured.megapixels * 1_000_000);

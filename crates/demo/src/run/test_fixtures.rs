@@ -5,7 +5,6 @@ use std::sync::{Arc, LazyLock};
 
 use image_cloud_client::{ClientSettings, Cluster};
 
-use super::options::DemoRunOptions;
 use super::setup::PreparedLoadTest;
 use crate::cluster::observer::DemoClusterObserver;
 use crate::console::progress::{ProgressBarVisibility, ProgressDisplay};
@@ -22,7 +21,7 @@ pub fn prepared_run(words: &[&str]) -> PreparedLoadTest {
     let settings = ClientSettings::new(vec![silent_url().parse().unwrap()], 0);
     let manifest = manifest();
     PreparedLoadTest {
-        options: DemoRunOptions::resolve(parse_arguments(words), 1).unwrap(),
+        plan: parse_arguments(words).resolve().unwrap(),
         run: manifest.run,
         conditions: manifest.conditions,
         max_in_flight: 50,

@@ -17,7 +17,7 @@ use tokio::process::Command;
 
 use crate::console::interrupt::{ShutdownSignal, ShutdownSignalWatcher};
 use crate::console::progress::ProgressDisplay;
-use crate::run::spec::RunSpec;
+use crate::run::arguments::DemoArguments;
 
 /// The variable that marks the child of a sweep. It holds the run's description.
 const SPEC_VARIABLE: &str = "IMAGE_CLOUD_SWEEP_RUN";
@@ -27,15 +27,15 @@ pub const LOG_FILE: &str = "demo.log";
 const LOG_TAIL_BYTES: u64 = 1024;
 
 /// Returns the run that this process is to perform for a sweep, if any.
-pub fn inherited_spec() -> anyhow::Result<Option<RunSpec>> {
+pub fn inherited_arguments() -> anyhow::Result<Option<DemoArguments>> {
     let Ok(json) = std::env::var(SPEC_VARIABLE) else { return Ok(None) };
     let (shared, local) = serde_json::from_str(&json)?;
-    Ok(Some(RunSpec::from_parts(shared, local)?))
+    Ok(Some(DemoArguments::from_parts(shared, local)?))
 }
 
 /// Runs `demo` until it exits. Returns its exit code, and the signal for which it was stopped, if any.
 pub async fn run(
-    spec: &RunSpec,
+    arguments: &DemoArguments,
     directory: &Path,
     signals: &ShutdownSignalWatcher,
 ) -> io::Result<(u8, Option<ShutdownSignal>)> {
@@ -44,10 +44,10 @@ pub async fn run(
     let log = File::create(directory.join(LOG_FILE))?;
 
     let mut command = Command::new(own_program()?);
-    let mut spec = spec.clone();
-    spec.arguments.out = Some(directory.to_owned());
-    spec.arguments.no_progress = true;
-    command.env(SPEC_VARIABLE, serde_json::to_string(&(spec.shared_options(), spec.local_options()))?);
+    let mut arguments = arguments.clone();
+    arguments.out = Some(directory.to_owned());
+    arguments.no_progress = true;
+    command.env(SPEC_VARIABLE, serde_json::to_string(&(arguments.shared_options(), arguments.local_options()))?);
     let mut child =
         command.stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log).spawn().map_err(explain_limit)?;
 

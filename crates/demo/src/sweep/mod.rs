@@ -33,11 +33,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use image_cloud_base::cli::{format_multiline_error, format_warning};
-use image_cloud_base::diagnostic;
-use image_cloud_base::exit_code;
 use image_cloud_base::output::print_result;
 use image_cloud_base::terminal::one_line;
 use image_cloud_base::time::{now, unix_millis};
+use image_cloud_base::{diagnostic, exit_code};
 
 use self::measurements::RunMeasurements;
 use self::plan::{PlannedRun, SweepPlan};
@@ -46,8 +45,7 @@ pub use self::setup::Sweep;
 use crate::console::interrupt;
 use crate::console::progress::ProgressDisplay;
 use crate::format::{format_count, format_estimate, wrap_text};
-use crate::load::host_info::HostMachineSpecs;
-use crate::load::host_info::host_info;
+use crate::load::host_info::{HostMachineSpecs, host_info};
 use crate::reader;
 use crate::record::run_record::read_json;
 use crate::record::{earlier_run, run_directory};
@@ -61,11 +59,11 @@ const LINE_WIDTH: usize = 80;
 /// Runs the sweep and returns its exit code. The reports are rewritten after every run, so that they survive a crash.
 pub async fn run(sweep: &Sweep, signals: &interrupt::ShutdownSignalWatcher) -> Result<u8> {
     let plan = &sweep.plan;
-    let arguments = &sweep.spec.arguments;
+    let arguments = &sweep.arguments;
     let host = host_info();
     let (directory, mut results) = prepare(sweep)?;
     let mut run_times = Vec::new();
-    let expected_run_time = arguments.conditions.duration.map(|duration| duration.saturating_add(RUN_OVERHEAD));
+    let expected_run_time = arguments.duration.map(|duration| duration.saturating_add(RUN_OVERHEAD));
     let estimated_total_time = plan.remaining_time(&run_times, expected_run_time);
     print_result(&render_header(sweep, estimated_total_time, &directory));
 
@@ -118,10 +116,10 @@ async fn run_child(
     progress: &ProgressDisplay,
     signals: &interrupt::ShutdownSignalWatcher,
 ) -> Result<(u8, Option<interrupt::ShutdownSignal>)> {
-    let mut spec = sweep.spec_for(planned)?;
-    spec.arguments.conditions.team.sweep_id = Some(sweep_id.to_owned());
+    let mut arguments = sweep.arguments_for(planned)?;
+    arguments.sweep_id = Some(sweep_id.to_owned());
     let exit = tokio::select! {
-        exit = child::run(&spec, run_path, signals) => exit,
+        exit = child::run(&arguments, run_path, signals) => exit,
         // This branch prints notices while the child runs, and never completes.
         never = child::relay_wait_notices(run_path, progress) => match never {},
     };
@@ -132,7 +130,7 @@ async fn run_child(
 fn prepare(sweep: &Sweep) -> Result<(PathBuf, SweepResults)> {
     let started_unix_ms = unix_millis();
     let id = run_directory::run_id(started_unix_ms, std::process::id());
-    let out = sweep.spec.arguments.out.as_deref();
+    let out = sweep.arguments.out.as_deref();
     if let Some(out) = out {
         check_output_directory(out)?;
     }
@@ -198,7 +196,7 @@ fn read_measurements(run_path: &Path, progress: &ProgressDisplay) -> Option<RunM
 }
 
 fn uses_several_machines(sweep: &Sweep) -> bool {
-    sweep.spec.arguments.conditions.team.machines.is_some_and(|machines| machines > 1)
+    sweep.arguments.machines.is_some_and(|machines| machines > 1)
 }
 
 /// Returns whether a run aborted, although the sweep did not stop it.
@@ -321,8 +319,8 @@ mod tests {
     use crate::test_fixtures::{assert_phrases, parse_arguments};
 
     fn sample_sweep() -> Sweep {
-        let spec = parse_arguments(&[]).into();
-        Sweep { plan: sample_results().plan, spec, command: String::new(), notes: Vec::new(), warnings: [].into() }
+        let arguments = parse_arguments(&[]);
+        Sweep { plan: sample_results().plan, arguments, command: String::new(), notes: Vec::new(), warnings: [].into() }
     }
 
     #[test]
@@ -354,7 +352,7 @@ mod tests {
         let crashed = RunOutcome { measurements: None, ..partial.clone() };
         let with_failed_requests = &results.outcomes[3];
         for (machines, are_several) in [(1, false), (2, true)] {
-            sweep.spec.arguments.conditions.team.machines = Some(machines);
+            sweep.arguments.machines = Some(machines);
             assert_eq!(must_stop_after_error(&sweep, &results), are_several);
             let errors = [with_failed_requests, stopped, &partial, &crashed].map(|run| ended_with_error(&sweep, run));
             assert_eq!(errors, [false, false, are_several, true]);

@@ -24,17 +24,17 @@ use crate::format::printable;
 use crate::record::manifest::RunManifest;
 use crate::record::run_directory;
 use crate::run::FinishedRun;
+use crate::run::arguments::DemoArguments;
 use crate::run::nodes_down::NodesDown;
 use crate::run::setup::{PreparedLoadTest, SetupError, prepare_run};
-use crate::run::spec::RunSpec;
 
 /// How long to wait for the next run of a sweep.
 const NEXT_RUN_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Assists in one run or sweep, and returns the exit code. `own_spec` has this machine's options.
-pub async fn assist(own_spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Result<u8> {
-    let team = own_spec.arguments.conditions.team.team.as_ref();
-    let board = match signals.run_until_interrupted(Board::connect(&own_spec.resolve()?.options, team)).await {
+pub async fn assist(own_arguments: &DemoArguments, signals: &ShutdownSignalWatcher) -> Result<u8> {
+    let team = own_arguments.team.as_ref();
+    let board = match signals.run_until_interrupted(Board::connect(&own_arguments.resolve()?, team)).await {
         Ok(board) => board?,
         Err(signal) => return Ok(signal.exit_code()),
     };
@@ -53,8 +53,8 @@ pub async fn assist(own_spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Resu
         };
 
         let assistant = Assistant { board: board.clone(), lead };
-        let result = match plan.spec_for(own_spec, share_index) {
-            Ok(spec) => assistant.run(spec, signals).await,
+        let result = match plan.arguments_for(own_arguments, share_index) {
+            Ok(arguments) => assistant.run(arguments, signals).await,
             Err(error) => Err(error.into()),
         };
         match result {
@@ -236,15 +236,15 @@ impl Assistant {
     }
 
     /// Runs this machine's share, and delivers the records to the lead.
-    async fn run(&self, mut spec: RunSpec, signals: &ShutdownSignalWatcher) -> Result<RunEnd> {
+    async fn run(&self, mut arguments: DemoArguments, signals: &ShutdownSignalWatcher) -> Result<RunEnd> {
         // Each run gets its own directory inside `--out`.
-        if let Some(out) = &mut spec.arguments.out {
+        if let Some(out) = &mut arguments.out {
             out.push(run_directory::run_id(unix_millis(), std::process::id()));
         }
         // The run stops on a signal to this machine, or when the lead stops.
         let stop = signals.also_interrupted_by(self.clone().wait_until_lead_stops());
         let (mut prepared, manifest, nodes_down) =
-            match stop.run_until_interrupted(self.prepare_and_wait_for_start(&spec)).await {
+            match stop.run_until_interrupted(self.prepare_and_wait_for_start(&arguments)).await {
                 Ok(started) => started?,
                 Err(signal) => {
                     self.check_stop_was_interrupt(signals)?;
@@ -286,8 +286,11 @@ impl Assistant {
 
     /// Prepares the run, tells the lead that this machine is ready, and returns at the start time that the lead
     /// announces.
-    async fn prepare_and_wait_for_start(&self, spec: &RunSpec) -> Result<(PreparedLoadTest, RunManifest, NodesDown)> {
-        let (prepared, manifest) = prepare_run(spec.resolve()?).await?;
+    async fn prepare_and_wait_for_start(
+        &self,
+        arguments: &DemoArguments,
+    ) -> Result<(PreparedLoadTest, RunManifest, NodesDown)> {
+        let (prepared, manifest) = prepare_run(arguments.resolve()?).await?;
         // Only the lead fails nodes. On an assistant, this call just refreshes the nodes' states.
         let nodes_down = NodesDown::begin(&prepared).await?;
         self.post(AssistantState::Ready { images_checksum: images_checksum(&prepared.pictures) });

@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::post::{Chunk, MachineId, Post, Role, machine_name};
-use crate::run::options::{ClusterTarget, DemoRunOptions};
+use crate::run::resolve::{ClusterTarget, RunPlan};
 use crate::run::setup::{NO_TOKEN, SetupError, discover_nodes};
 
 /// How often a waiting machine looks at the board, and how often the board is refreshed during a transfer.
@@ -50,11 +50,11 @@ pub struct Board {
 
 impl Board {
     /// Connects to the attached cluster, and reads the posts on at least one node.
-    pub async fn connect(options: &DemoRunOptions, team: Option<&String>) -> Result<Arc<Board>> {
-        let ClusterTarget::Attached { addresses } = &options.target else {
+    pub async fn connect(plan: &RunPlan, team: Option<&String>) -> Result<Arc<Board>> {
+        let ClusterTarget::Attached { addresses } = &plan.target else {
             return Err(SetupError::Usage("several machines need a running cluster; hint: add --attach".into()).into());
         };
-        let settings = discover_nodes(addresses, options).await?;
+        let settings = discover_nodes(addresses, plan).await?;
         let board = Arc::new(Board {
             id: rand::random(),
             name: machine_name(&sysinfo::System::host_name().unwrap_or_default()),

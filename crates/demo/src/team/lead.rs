@@ -27,10 +27,9 @@ use crate::record::earlier_run::{self, PARTS_DIRECTORY};
 use crate::record::manifest::RunManifest;
 use crate::record::run_directory;
 use crate::record::run_record::RunRecord;
+use crate::run::arguments::DemoArguments;
 use crate::run::nodes_down::NodesDown;
-use crate::run::options::DemoArguments;
 use crate::run::setup::{PreparedLoadTest, SetupError, prepare_run};
-use crate::run::spec::RunSpec;
 use crate::run::{FinishedRun, announce_replacement, exit_code};
 
 /// How long the lead waits for its assistants without `--wait`.
@@ -39,13 +38,13 @@ const DEFAULT_WAIT: Duration = Duration::from_secs(120);
 const COUNTDOWN: Duration = Duration::from_millis(1500);
 
 /// Leads one run, and returns its exit code.
-pub async fn lead(spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Result<u8> {
-    let board = match signals.run_until_interrupted(claim_board(spec)).await {
+pub async fn lead(arguments: &DemoArguments, signals: &ShutdownSignalWatcher) -> Result<u8> {
+    let board = match signals.run_until_interrupted(claim_board(arguments)).await {
         Ok(board) => board?,
         Err(signal) => return Ok(signal.exit_code()),
     };
     let run_id = run_directory::run_id(unix_millis(), std::process::id());
-    let directory = run_directory::create(spec.arguments.out.as_deref(), &run_id)?;
+    let directory = run_directory::create(arguments.out.as_deref(), &run_id)?;
     let mut lead = Lead { directory, board: board.clone(), assistants: Vec::new() };
     let parts_directory = lead.directory.join(PARTS_DIRECTORY);
     update_post(&board, |state| state.parts = parts_directory.display().to_string());
@@ -61,12 +60,12 @@ pub async fn lead(spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Result<u8>
     let collected: Result<Option<CollectedRecords>> = tokio::select! {
         biased;
         never = pass_on_interrupt => never,
-        collected = lead.run(spec, signals) => collected,
+        collected = lead.run(arguments, signals) => collected,
     };
     board.state.lock().is_transferring = false;
     let run_end = collected.and_then(|records| {
         let Some(records) = records else { return Ok(RunEnd::InterruptedBeforeStart) };
-        let exit_code = lead.publish_report(records, &run_id, &spec.arguments)?;
+        let exit_code = lead.publish_report(records, &run_id, &arguments)?;
         Ok(RunEnd::Reported { exit_code })
     });
 
@@ -93,8 +92,8 @@ enum RunEnd {
 }
 
 /// Posts the plan, unless another run of the team is in progress.
-async fn claim_board(spec: &RunSpec) -> Result<Arc<Board>> {
-    let board = Board::connect(&spec.resolve()?.options, spec.arguments.conditions.team.team.as_ref()).await?;
+async fn claim_board(arguments: &DemoArguments) -> Result<Arc<Board>> {
+    let board = Board::connect(&arguments.resolve()?, arguments.team.as_ref()).await?;
     // The post of a lead that was just killed still looks live, so wait long enough for such a post to expire.
     let deadline = now() + LIVE_AGE + Duration::from_secs(1);
     while let Some(other) = board.live_posts().into_iter().find(|received| received.post.is_lead) {
@@ -107,7 +106,7 @@ async fn claim_board(spec: &RunSpec) -> Result<Arc<Board>> {
         }
         tick().await;
     }
-    board.state.lock().role = Role::Lead(LeadState { plan: Plan::new(spec), ..LeadState::default() });
+    board.state.lock().role = Role::Lead(LeadState { plan: Plan::new(arguments), ..LeadState::default() });
     Ok(board)
 }
 
@@ -144,8 +143,12 @@ struct LostMachine<'a> {
 
 impl Lead {
     /// Returns this machine's run and the assistants' records, or `None` after an interrupt before the start.
-    async fn run(&mut self, spec: &RunSpec, signals: &ShutdownSignalWatcher) -> Result<Option<CollectedRecords>> {
-        let Ok(started) = signals.run_until_interrupted(self.start(spec)).await else { return Ok(None) };
+    async fn run(
+        &mut self,
+        arguments: &DemoArguments,
+        signals: &ShutdownSignalWatcher,
+    ) -> Result<Option<CollectedRecords>> {
+        let Ok(started) = signals.run_until_interrupted(self.start(arguments)).await else { return Ok(None) };
         let (mut prepared, manifest, nodes_down) = started?;
         let own = FinishedRun::record(manifest, &mut prepared, signals, nodes_down).await?;
         prepared.progress.end();
@@ -164,20 +167,19 @@ impl Lead {
     }
 
     /// Prepares this machine's share and waits for the assistants. Returns at the moment when all machines start.
-    async fn start(&mut self, spec: &RunSpec) -> Result<(PreparedLoadTest, RunManifest, NodesDown)> {
-        let plan = Plan::new(spec);
+    async fn start(&mut self, arguments: &DemoArguments) -> Result<(PreparedLoadTest, RunManifest, NodesDown)> {
+        let plan = Plan::new(arguments);
         let own_index = 0;
-        let mut share = plan.spec_for(spec, own_index)?;
+        let mut share = plan.arguments_for(arguments, own_index)?;
         let own_label = format!("1-{}", self.board.name);
-        share.arguments.out = Some(self.directory.join(part_path(&own_label)));
+        share.out = Some(self.directory.join(part_path(&own_label)));
         print_status(&format!("this is machine 1 of {}; its share of the load follows", plan.machines));
         let (prepared, mut manifest) = prepare_run(share.resolve()?).await?;
-        manifest.spec = spec.shared_options().into();
+        manifest.spec = arguments.shared_options().into();
 
-        let team = &spec.arguments.conditions.team;
-        let team_flag = team.team.as_ref().map(|name| format!(" --team {name}")).unwrap_or_default();
+        let team_flag = arguments.team.as_ref().map(|name| format!(" --team {name}")).unwrap_or_default();
         let hint = format!("run `demo --attach --assist{team_flag}` on each other machine");
-        self.gather(plan.machines as usize, team.wait.unwrap_or(DEFAULT_WAIT), &hint).await?;
+        self.gather(plan.machines as usize, arguments.wait.unwrap_or(DEFAULT_WAIT), &hint).await?;
         self.wait_until_ready(&images_checksum(&prepared.pictures)).await?;
 
         // Remove an earlier run from the directory, but keep the part that this machine has just prepared.

@@ -7,9 +7,14 @@ use image_cloud_base::config::secrets::{
 };
 use image_cloud_client::{ClientCredentials, NodeAddress};
 
+use super::error::CliUsageError;
 use crate::load::verification_workers::ResponseVerifyMode;
-use crate::run::options::{CliUsageError, ClusterTarget, DemoArguments, DemoRunOptions};
-use crate::run::spec::RunSpec;
+use crate::run::arguments::DemoArguments;
+use crate::run::resolve::ClusterTarget;
+
+/// The default secrets of a cluster on this machine.
+const DEFAULT_KEY: &str = "data/cluster/cluster.key";
+const DEFAULT_TOKEN: &str = "data/cluster/admin.token";
 
 pub(super) fn target(arguments: &DemoArguments) -> Result<ClusterTarget, CliUsageError> {
     let mut addresses = Vec::new();
@@ -26,17 +31,16 @@ pub(super) fn needs_key(arguments: &DemoArguments) -> bool {
 }
 
 /// Returns `None` if the run does not need the key, or lacks it and may do without.
-pub(super) fn cluster_key(spec: &RunSpec) -> Result<Option<secrets::ClusterKeyBytes>, CliUsageError> {
-    let arguments = &spec.arguments;
+pub(super) fn cluster_key(arguments: &DemoArguments) -> Result<Option<secrets::ClusterKeyBytes>, CliUsageError> {
     let has_key = arguments.cluster_key.is_some() || has_default_key_for(arguments.ca.as_deref());
-    if !needs_key(arguments) || (spec.is_key_optional && !has_key) {
+    if !needs_key(arguments) || (arguments.is_key_optional && !has_key) {
         return Ok(None);
     }
     load_cluster_key(arguments).map(Some)
 }
 
 pub(super) fn missing_key_warning() -> String {
-    let key = Path::new(DemoRunOptions::DEFAULT_KEY);
+    let key = Path::new(DEFAULT_KEY);
     let key = std::path::absolute(key).unwrap_or_else(|_| key.to_owned());
     format!(
         "the cluster key is not at {}, so encrypted images are checked for their format and checksums, but not \
@@ -46,7 +50,7 @@ pub(super) fn missing_key_warning() -> String {
 }
 
 fn load_cluster_key(arguments: &DemoArguments) -> Result<secrets::ClusterKeyBytes, CliUsageError> {
-    let path = arguments.cluster_key.as_deref().unwrap_or(Path::new(DemoRunOptions::DEFAULT_KEY));
+    let path = arguments.cluster_key.as_deref().unwrap_or(Path::new(DEFAULT_KEY));
     secrets::read_cluster_key(path).map_err(|error| CliUsageError::NoKey {
         verify: arguments.verify.to_string(),
         looked_at: path.display().to_string(),
@@ -56,15 +60,14 @@ fn load_cluster_key(arguments: &DemoArguments) -> Result<secrets::ClusterKeyByte
 
 /// Loads the CA certificate and admin token for an attached cluster. Explicitly specified files must exist; the default
 /// token is optional.
-pub(super) fn load_credentials(spec: &RunSpec) -> Result<ClientCredentials, CliUsageError> {
-    let arguments = &spec.arguments;
+pub(super) fn load_credentials(arguments: &DemoArguments) -> Result<ClientCredentials, CliUsageError> {
     let mut credentials =
-        ClientCredentials { authorities: Vec::new(), token: None, cluster: spec.expected_cluster.clone() };
+        ClientCredentials { authorities: Vec::new(), token: None, cluster: arguments.expected_cluster.clone() };
     if let Some(path) = &arguments.ca {
         credentials.authorities = secrets::read_certificates(path).map_err(|error| secret_error("--ca", &error))?;
     }
 
-    let token_path = arguments.admin_token_file.as_deref().unwrap_or(Path::new(DemoRunOptions::DEFAULT_TOKEN));
+    let token_path = arguments.admin_token_file.as_deref().unwrap_or(Path::new(DEFAULT_TOKEN));
     if arguments.admin_token_file.is_some() || token_path.exists() {
         let token = AdminToken::read(token_path).map_err(|error| secret_error("--admin-token-file", &error))?;
         credentials.token = Some(token);
@@ -78,7 +81,7 @@ fn secret_error(flag: &'static str, error: &SecretsError) -> CliUsageError {
 
 /// Returns whether the default cluster key exists and may belong to the attached cluster, whose CA file is `ca`.
 fn has_default_key_for(ca: Option<&Path>) -> bool {
-    let key = Path::new(DemoRunOptions::DEFAULT_KEY);
+    let key = Path::new(DEFAULT_KEY);
     if !key.exists() {
         return false;
     }
@@ -131,8 +134,8 @@ mod tests {
     #[test]
     fn unreadable_secret_names_its_option() {
         for option in ["--ca", "--admin-token-file"] {
-            let spec = RunSpec::from(parse_arguments(&["--attach=https://h:1", option, "no-such-file"]));
-            assert!(matches!(load_credentials(&spec), Err(CliUsageError::Secret { flag, .. }) if flag == option));
+            let arguments = parse_arguments(&["--attach=https://h:1", option, "no-such-file"]);
+            assert!(matches!(load_credentials(&arguments), Err(CliUsageError::Secret { flag, .. }) if flag == option));
         }
     }
 }

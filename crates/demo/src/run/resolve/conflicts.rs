@@ -3,29 +3,27 @@
 use image_cloud_base::platform::process::max_open_file_limit;
 use image_cloud_client::jobs::PlacementPolicy;
 
+use super::error::{CliUsageError, MAX_TOTAL_REQUESTS};
 use crate::load::generator_limits;
-use crate::run::conditions::ConditionArguments;
-use crate::run::options::{CliUsageError, DemoArguments, DemoRunOptions, FailureInjectionMode};
+use crate::run::arguments::{DemoArguments, FailureInjectionMode};
 use crate::run::setup_error::SetupError;
-use crate::run::spec::RunSpec;
 
 /// Checks that the options fit each other and the cluster. Only the first conflict is reported.
-pub(super) fn check(spec: &RunSpec, failures: FailureInjectionMode) -> Result<(), CliUsageError> {
-    let arguments = &spec.arguments;
+pub(super) fn check(arguments: &DemoArguments, failures: FailureInjectionMode) -> Result<(), CliUsageError> {
     check_load(arguments)?;
     check_down(arguments)?;
     check_machines_and_shape(arguments)?;
-    check_own_node_options(spec)?;
+    check_own_node_options(arguments)?;
     check_duration_and_placement(arguments)?;
     check_fail_for(arguments, failures)?;
-    check_list_lengths(spec)?;
+    check_list_lengths(arguments)?;
     check_open_files(arguments, max_open_file_limit())
 }
 
 /// Checks that an assistant was given none of the options that it receives from the leading machine.
-pub(crate) fn check_assistant(spec: &RunSpec, is_typed: impl Fn(&str) -> bool) -> Result<(), SetupError> {
-    if spec.arguments.conditions.team.assist
-        && let Some(id) = spec.shared_options().keys().find(|id| is_typed(id))
+pub(crate) fn check_assistant(arguments: &DemoArguments, is_typed: impl Fn(&str) -> bool) -> Result<(), SetupError> {
+    if arguments.assist
+        && let Some(id) = arguments.shared_options().keys().find(|id| is_typed(id))
     {
         let flag = id.replace('_', "-");
         return Err(SetupError::Usage(format!(
@@ -43,7 +41,7 @@ fn check_load(arguments: &DemoArguments) -> Result<(), CliUsageError> {
         return Err(CliUsageError::Rate(rate.to_string()));
     }
     let total = arguments.total();
-    if total > DemoRunOptions::MAX_TOTAL_REQUESTS && arguments.conditions.duration.is_none() {
+    if total > MAX_TOTAL_REQUESTS && arguments.duration.is_none() {
         return Err(CliUsageError::TooMany { clients: arguments.clients, requests: arguments.requests, total });
     }
     if arguments.op.is_sharing() && arguments.clients < 2 {
@@ -62,17 +60,16 @@ fn conflict_with_share(flag: &'static str) -> CliUsageError {
 }
 
 fn check_down(arguments: &DemoArguments) -> Result<(), CliUsageError> {
-    let conditions = &arguments.conditions;
-    if conditions.down.is_some() && arguments.failures.is_some_and(|mode| mode != FailureInjectionMode::None) {
+    if arguments.down.is_some() && arguments.failures.is_some_and(|mode| mode != FailureInjectionMode::None) {
         return Err(conflict("--down", "--failures scenario or random", "omit one of the two options"));
     }
-    if conditions.down.is_some() && conditions.fail_for.is_some() {
+    if arguments.down.is_some() && arguments.fail_for.is_some() {
         return Err(conflict("--down", "--fail-for", "omit --fail-for"));
     }
 
     let is_attached = !arguments.attach.is_empty();
     // Even `--down 0` conflicts with the options above. The remaining checks concern the number of nodes.
-    let nodes_down = conditions.down.unwrap_or(0);
+    let nodes_down = arguments.down.unwrap_or(0);
     if !is_attached && nodes_down >= arguments.nodes {
         return Err(conflict("--down", "--nodes that leave no node running", "lower --down or raise --nodes"));
     }
@@ -81,7 +78,7 @@ fn check_down(arguments: &DemoArguments) -> Result<(), CliUsageError> {
             return Err(conflict("--down", "both --attach and --op share", "omit --down"));
         }
         // The demo cannot tell attached nodes to recover, so the whole run must fit in one failure of a known length.
-        if conditions.down_duration().is_none() {
+        if arguments.down_duration().is_none() {
             return Err(conflict(
                 "--down",
                 "--attach unless the run has a short --duration",
@@ -95,8 +92,7 @@ fn check_down(arguments: &DemoArguments) -> Result<(), CliUsageError> {
 
 /// Checks `--machines` and the options that shape the load over time.
 fn check_machines_and_shape(arguments: &DemoArguments) -> Result<(), CliUsageError> {
-    let ConditionArguments { shape, team, .. } = &arguments.conditions;
-    let machines = team.machines.unwrap_or(1);
+    let machines = arguments.machines.unwrap_or(1);
     if machines > arguments.clients {
         return Err(conflict("--machines", "a lower number of --clients", "use at least one client per machine"));
     }
@@ -104,27 +100,25 @@ fn check_machines_and_shape(arguments: &DemoArguments) -> Result<(), CliUsageErr
         if machines > 1 {
             return Err(conflict_with_share("--machines"));
         }
-        if shape.warm_up.is_some() {
+        if arguments.warm_up.is_some() {
             return Err(conflict_with_share("--warm-up"));
         }
-        if shape.timeout.is_some() {
+        if arguments.timeout.is_some() {
             return Err(conflict_with_share("--timeout"));
         }
-        if shape.ramp.is_some() {
+        if arguments.ramp.is_some() {
             return Err(conflict_with_share("--ramp"));
         }
     }
     Ok(())
 }
 
-fn check_own_node_options(spec: &RunSpec) -> Result<(), CliUsageError> {
-    let arguments = &spec.arguments;
-    let conditions = &arguments.conditions;
+fn check_own_node_options(arguments: &DemoArguments) -> Result<(), CliUsageError> {
     let is_attached = !arguments.attach.is_empty();
     // Either all nodes have an emulated link or none has, so checking the first is enough.
-    let emulates_links = conditions.link(0).is_some();
+    let emulates_links = arguments.link(0).is_some();
     if emulates_links {
-        let flag = if conditions.latency.is_empty() { "--bandwidth" } else { "--latency" };
+        let flag = if arguments.latency.is_empty() { "--bandwidth" } else { "--latency" };
         if is_attached {
             return Err(conflict(flag, "--attach", "omit --latency and --bandwidth, which need the demo's own nodes"));
         }
@@ -132,21 +126,21 @@ fn check_own_node_options(spec: &RunSpec) -> Result<(), CliUsageError> {
             return Err(conflict_with_share(flag));
         }
     }
-    if is_attached && !conditions.delay.is_empty() {
+    if is_attached && !arguments.delay.is_empty() {
         return Err(conflict(
             "--delay",
             "--attach",
             "start each node with `cloud-node N --simulated-delay MS` instead",
         ));
     }
-    if is_attached && !conditions.workers.is_empty() {
+    if is_attached && !arguments.workers.is_empty() {
         return Err(conflict("--workers", "--attach", "start each node with `cloud-node N --workers COUNT` instead"));
     }
-    if is_attached && spec.election.is_some() {
+    if is_attached && arguments.election.is_some() {
         let hint = "omit --election, and set election.strategy or election.prefer on each node";
         return Err(conflict("--election", "--attach", hint));
     }
-    if is_attached && !spec.simulated_load.is_empty() {
+    if is_attached && !arguments.simulated_load.is_empty() {
         return Err(conflict("--simulated-load", "--attach", "run `client load NODE --add LOAD --for TIME` instead"));
     }
     Ok(())
@@ -154,11 +148,11 @@ fn check_own_node_options(spec: &RunSpec) -> Result<(), CliUsageError> {
 
 fn check_duration_and_placement(arguments: &DemoArguments) -> Result<(), CliUsageError> {
     let is_share = arguments.op.is_sharing();
-    if is_share && arguments.conditions.duration.is_some() {
+    if is_share && arguments.duration.is_some() {
         let hint = "replace --duration with --requests, which determines the number of views to grant";
         return Err(conflict("--duration", "--op share", hint));
     }
-    if is_share && arguments.conditions.placement != PlacementPolicy::Load {
+    if is_share && arguments.placement != PlacementPolicy::Load {
         let hint = "use another --op, because views always go to the coordinator";
         return Err(conflict("--placement", "--op share", hint));
     }
@@ -166,7 +160,7 @@ fn check_duration_and_placement(arguments: &DemoArguments) -> Result<(), CliUsag
 }
 
 fn check_fail_for(arguments: &DemoArguments, failures: FailureInjectionMode) -> Result<(), CliUsageError> {
-    let Some(fail_for) = arguments.conditions.fail_for else { return Ok(()) };
+    let Some(fail_for) = arguments.fail_for else { return Ok(()) };
     let is_attached = !arguments.attach.is_empty();
     if is_attached && failures != FailureInjectionMode::Scenario {
         return Err(conflict("--fail-for", "--attach unless the demo injects failures", "set --failures to scenario"));
@@ -174,7 +168,7 @@ fn check_fail_for(arguments: &DemoArguments, failures: FailureInjectionMode) -> 
     if failures == FailureInjectionMode::None {
         return Err(conflict("--fail-for", "--failures none", "omit --fail-for, or set --failures to scenario"));
     }
-    if arguments.conditions.duration.is_some_and(|duration| fail_for >= duration) {
+    if arguments.duration.is_some_and(|duration| fail_for >= duration) {
         return Err(conflict(
             "--fail-for",
             "a --duration that is not longer",
@@ -185,15 +179,13 @@ fn check_fail_for(arguments: &DemoArguments, failures: FailureInjectionMode) -> 
 }
 
 /// Checks that each per-node option has one value for all nodes, or one for each.
-fn check_list_lengths(spec: &RunSpec) -> Result<(), CliUsageError> {
-    let arguments = &spec.arguments;
-    let conditions = &arguments.conditions;
+fn check_list_lengths(arguments: &DemoArguments) -> Result<(), CliUsageError> {
     let lengths = [
-        ("--delay", conditions.delay.len()),
-        ("--workers", conditions.workers.len()),
-        ("--latency", conditions.latency.len()),
-        ("--bandwidth", conditions.bandwidth.len()),
-        ("--simulated-load", spec.simulated_load.len()),
+        ("--delay", arguments.delay.len()),
+        ("--workers", arguments.workers.len()),
+        ("--latency", arguments.latency.len()),
+        ("--bandwidth", arguments.bandwidth.len()),
+        ("--simulated-load", arguments.simulated_load.len()),
     ];
     for (flag, values) in lengths {
         if values > 1 && values != usize::from(arguments.nodes) {
@@ -207,8 +199,8 @@ fn check_list_lengths(spec: &RunSpec) -> Result<(), CliUsageError> {
 /// its number of requests in flight to fit the limit, so only one request needs to fit.
 pub(in crate::run) fn check_open_files(arguments: &DemoArguments, limit: u64) -> Result<(), CliUsageError> {
     let in_flight = if arguments.rate.is_some() { 1 } else { arguments.concurrent_requests() };
-    let in_flight_per_machine = in_flight.div_ceil(arguments.conditions.team.machines.unwrap_or(1));
-    let sockets = in_flight_per_machine * arguments.conditions.sockets_per_connection();
+    let in_flight_per_machine = in_flight.div_ceil(arguments.machines.unwrap_or(1));
+    let sockets = in_flight_per_machine * arguments.sockets_per_connection();
     // The size of an attached cluster is not known yet, so assume at least the default of `--nodes`.
     let nodes = arguments.attach.len().max(arguments.nodes.into());
     let needed = generator_limits::files_needed(sockets, nodes);

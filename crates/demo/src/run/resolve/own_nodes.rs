@@ -8,9 +8,7 @@ use serde_json::Value;
 use crate::cluster::node_settings::NodeSettings;
 use crate::record::condition_list::catalog::name_of_setting;
 use crate::record::settings::value_for_node;
-use crate::run::conditions::ConditionArguments;
-use crate::run::options::FailureInjectionMode;
-use crate::run::spec::RunSpec;
+use crate::run::arguments::{DemoArguments, FailureInjectionMode};
 
 #[derive(Clone, Debug)]
 pub(crate) struct OwnNodes {
@@ -26,40 +24,40 @@ pub(crate) struct OwnNodes {
 }
 
 impl OwnNodes {
-    pub(super) fn new(spec: &RunSpec, nodes: u16, failures: FailureInjectionMode, cores: usize) -> OwnNodes {
-        let settings = apply_options(spec.configured.clone(), spec, nodes, failures);
-        let concurrent_requests = spec.arguments.concurrent_requests();
-        let mut jobs = spec.arguments.conditions.node_jobs(&settings.jobs, nodes, cores, concurrent_requests);
+    pub(super) fn new(arguments: &DemoArguments, nodes: u16, failures: FailureInjectionMode, cores: usize) -> OwnNodes {
+        let settings = apply_options(arguments.configured.clone(), arguments, nodes, failures);
+        let concurrent_requests = arguments.concurrent_requests();
+        let mut jobs = arguments.node_jobs(&settings.jobs, nodes, cores, concurrent_requests);
         for (index, jobs) in jobs.iter_mut().enumerate() {
-            jobs.simulated_load = value_for_node(&spec.simulated_load, index).unwrap_or(jobs.simulated_load);
+            jobs.simulated_load = value_for_node(&arguments.simulated_load, index).unwrap_or(jobs.simulated_load);
         }
 
         let mut changed_settings = settings.changed();
-        let mut from_options = apply_options(NodeSettings::default(), spec, nodes, failures).changed();
-        if spec.arguments.failures.is_none() {
+        let mut from_options = apply_options(NodeSettings::default(), arguments, nodes, failures).changed();
+        if arguments.failures.is_none() {
             from_options.remove("failures.random");
         }
         let configured = changed_settings.iter().filter(|(key, value)| from_options.get(*key) != Some(value));
         let configured_conditions = configured.map(|(key, _)| name_of_setting(key).to_owned()).collect();
-        if !spec.simulated_load.is_empty() {
-            changed_settings.insert("jobs.simulated_load".to_owned(), spec.simulated_load.clone().into());
+        if !arguments.simulated_load.is_empty() {
+            changed_settings.insert("jobs.simulated_load".to_owned(), arguments.simulated_load.clone().into());
         }
-        let election_note = spec.election.and_then(|rule| rule.note(&settings.election));
+        let election_note = arguments.election.and_then(|rule| rule.note(&settings.election));
         OwnNodes { settings, jobs, changed_settings, configured_conditions, election_note }
     }
 
     /// Warns about each configured value that a node does not get.
-    pub(super) fn setting_warnings(&self, spec: &RunSpec) -> Vec<String> {
+    pub(super) fn setting_warnings(&self, arguments: &DemoArguments) -> Vec<String> {
         let settings_of = |jobs: &JobsConfig| NodeSettings { jobs: jobs.clone(), ..self.settings.clone() }.changed();
         let by_node: Vec<_> = self.jobs.iter().map(settings_of).collect();
-        let mut warnings = spec.configuration_warnings.clone();
-        for (key, value) in spec.configured.changed() {
+        let mut warnings = arguments.configuration_warnings.clone();
+        for (key, value) in arguments.configured.changed() {
             if by_node.iter().all(|settings| settings.get(&key) == Some(&value)) {
                 continue;
             }
             let warning = if key.starts_with("failures.") && !self.settings.failures.random {
                 "the [failures] settings have no effect; hint: they apply only to --failures random".to_owned()
-            } else if key == "election.prefer" && spec.election.is_none() {
+            } else if key == "election.prefer" && arguments.election.is_none() {
                 format!("{key} = {value} names a node that this run does not start; hint: raise --nodes")
             } else {
                 format!("an option overrides {key} = {value} from the configuration or a variable")
@@ -73,31 +71,30 @@ impl OwnNodes {
 
 fn apply_options(
     mut settings: NodeSettings,
-    spec: &RunSpec,
+    arguments: &DemoArguments,
     nodes: u16,
     failures: FailureInjectionMode,
 ) -> NodeSettings {
-    let conditions = &spec.arguments.conditions;
     // Node IDs go from 1 to `nodes`.
     settings.election.prefer.retain(|node| node.0 <= nodes);
-    if let Some(rule) = spec.election {
+    if let Some(rule) = arguments.election {
         rule.apply(&mut settings.election, nodes);
     }
 
     // These options have a value per node, so the common setting returns to its default, which is zero.
-    if !conditions.workers.is_empty() {
+    if !arguments.workers.is_empty() {
         settings.jobs.workers = 0;
     }
-    if !conditions.delay.is_empty() {
+    if !arguments.delay.is_empty() {
         settings.jobs.simulated_delay_ms = 0;
     }
-    if !spec.simulated_load.is_empty() {
+    if !arguments.simulated_load.is_empty() {
         settings.jobs.simulated_load = 0.0;
     }
 
     if failures == FailureInjectionMode::Random {
         settings.failures.random = true;
-        if let Some(fail_for) = conditions.fail_for {
+        if let Some(fail_for) = arguments.fail_for {
             settings.failures.min_s = fail_for.as_secs_f64();
             settings.failures.max_s = fail_for.as_secs_f64();
         }
@@ -107,7 +104,7 @@ fn apply_options(
     settings
 }
 
-impl ConditionArguments {
+impl DemoArguments {
     /// Returns the job settings of each of the demo's own nodes.
     ///
     /// Every node can queue all `concurrent_requests`. With shorter queues, a run with many clients would measure their

@@ -2,9 +2,8 @@
 //! the user had typed it, so that the command repeats the run.
 
 use crate::format::format_count;
-use crate::run::options::FailureInjectionMode;
+use crate::run::arguments::{DemoArguments, FailureInjectionMode};
 use crate::run::setup_error::SetupError;
-use crate::run::spec::RunSpec;
 
 /// What a sweep varies.
 pub(crate) struct Variation {
@@ -15,9 +14,12 @@ pub(crate) struct Variation {
     pub largest_cluster: Option<usize>,
 }
 
-/// Adapts `spec` to a sweep, and returns notes for the user.
-pub(crate) fn apply(spec: &mut RunSpec, variation: &Variation, cores: usize) -> Result<Vec<String>, SetupError> {
-    let arguments = &mut spec.arguments;
+/// Adapts `arguments` to a sweep, and returns notes for the user.
+pub(crate) fn apply(
+    arguments: &mut DemoArguments,
+    variation: &Variation,
+    cores: usize,
+) -> Result<Vec<String>, SetupError> {
     if arguments.keep_running {
         let message = "--keep-running cannot be used in a sweep; hint: omit it, or start a single run";
         return Err(SetupError::Usage(message.to_owned()));
@@ -30,28 +32,28 @@ pub(crate) fn apply(spec: &mut RunSpec, variation: &Variation, cores: usize) -> 
     let mut notes = Vec::new();
 
     let has_chosen_failures =
-        arguments.failures.is_some() || arguments.conditions.down.is_some() || spec.configured.failures.random;
+        arguments.failures.is_some() || arguments.down.is_some() || arguments.configured.failures.random;
     if !has_chosen_failures && !variation.compares_elections {
-        if arguments.conditions.fail_for.is_some() {
+        if arguments.fail_for.is_some() {
             let message = "--fail-for requires --failures in a sweep; hint: add --failures scenario";
             return Err(SetupError::Usage(message.to_owned()));
         }
         arguments.failures = Some(FailureInjectionMode::None);
-        spec.command = spec.command.with("failures", "none");
+        arguments.command = arguments.command.with("failures", "none");
         notes.push("Failure injection is off in a sweep; turn it on with --failures scenario.".to_owned());
     }
 
-    let has_load_per_node = spec.simulated_load.len() > 1;
+    let has_load_per_node = arguments.simulated_load.len() > 1;
     if variation.compares_elections && !has_load_per_node {
         notes.push("Nodes may tie for the lowest load; give them unequal loads with --simulated-load.".to_owned());
     }
 
     // A node gets the same number of workers in every run: its share of the cores in the largest cluster.
-    let has_chosen_workers = !arguments.conditions.workers.is_empty() || spec.configured.jobs.workers > 0;
+    let has_chosen_workers = !arguments.workers.is_empty() || arguments.configured.jobs.workers > 0;
     if !has_chosen_workers && let Some(nodes) = variation.largest_cluster {
         let workers = (cores / nodes).max(1) as u32;
-        arguments.conditions.workers = vec![workers];
-        spec.command = spec.command.with("workers", workers);
+        arguments.workers = vec![workers];
+        arguments.command = arguments.command.with("workers", workers);
         notes.push(format!("Every node has {}.", format_count(workers.into(), "worker")));
     }
     Ok(notes)
@@ -67,9 +69,9 @@ mod tests {
         let variation =
             Variation { compares_elections: false, toggles_random_failures: false, largest_cluster: Some(5) };
         for (cores, workers, note) in [(17, 3, "Every node has 3 workers."), (2, 1, "Every node has 1 worker.")] {
-            let mut spec = RunSpec::from(parse_arguments(&["--failures", "none"]));
-            assert_eq!(apply(&mut spec, &variation, cores).unwrap(), [note]);
-            assert_eq!(spec.arguments.conditions.workers, [workers]);
+            let mut arguments = parse_arguments(&["--failures", "none"]);
+            assert_eq!(apply(&mut arguments, &variation, cores).unwrap(), [note]);
+            assert_eq!(arguments.workers, [workers]);
         }
     }
 }

@@ -37,7 +37,7 @@ fn one_active_node_is_enough_after_the_grace_period() {
 
 #[test]
 fn down_must_leave_one_of_the_discovered_nodes() {
-    let conditions = parse_arguments(&["--down", "3"]).conditions;
+    let conditions = parse_arguments(&["--down", "3"]);
     assert_eq!([3, 4].map(|nodes| check_down_leaves_a_node(&conditions, nodes).is_ok()), [false, true]);
     let text = check_down_leaves_a_node(&conditions, 2).unwrap_err().to_string();
     assert!(text.starts_with("--down 3 leaves no node running in a cluster of 2 nodes;"), "{text}");
