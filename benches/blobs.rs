@@ -113,7 +113,7 @@ async fn create_link(cluster: &TestCluster, owner: &TestUser, blobs: &[BlobRef],
         id: UserId(blobs[0].hash.0),
         until: UnixMillis(unix_millis() + 86_400_000),
         list: blobs[0],
-        pictures: images.collect(),
+        images: images.collect(),
         views: 1,
         note: String::new(),
     };

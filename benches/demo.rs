@@ -48,12 +48,12 @@ fn main() {
         clients,
         requests_each: requests,
         mix: OperationMix::Seal,
-        pictures: images.len(),
+        images: images.len(),
         labelled: Vec::new(),
     };
     let jobs: Vec<usize> = (0..requests)
         .flat_map(|request_index| (0..clients).map(move |client| (client, request_index)))
-        .map(|(client, request_index)| plan.request(client, request_index).picture)
+        .map(|(client, request_index)| plan.request(client, request_index).image_index)
         .collect();
     println!("{}; {} seals by {clients} clients, {rounds} rounds, seed {SEED}", describe_machine(), jobs.len());
 

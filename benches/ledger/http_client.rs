@@ -115,7 +115,7 @@ async fn run_sender(mut connection: Http1Connection, queue: Arc<KvRequestQueue>)
         }
         let response = connection.post(route::BULK, "", &serde_json::to_vec(&KvBulkRequest { requests })?).await?;
         check_status(&response)?;
-        let KvBulkResponse { answers: responses } = serde_json::from_slice(response.body)?;
+        let KvBulkResponse { results: responses } = serde_json::from_slice(response.body)?;
         for (sender, response) in senders.into_iter().zip(responses) {
             drop(sender.send(response));
         }

@@ -35,7 +35,7 @@ impl Replica {
     fn new(version: ClusterVersion) -> Replica {
         let mut replica = Replica { state: ReplicatedState::default(), commit: 0 };
         replica.fill(KEYS, 1);
-        replica.apply(RaftCommand::Level(version));
+        replica.apply(RaftCommand::SetVersion(version));
         replica
     }
 

@@ -76,7 +76,7 @@ pub async fn bench_relayed_transfers() {
         .await
         .unwrap();
     let open_relay = async |recipient: &UserSession| {
-        let item_number = recipient.inbox().await.unwrap().pop().unwrap().letter.number;
+        let item_number = recipient.inbox().await.unwrap().pop().unwrap().item.number;
         let listener = alice.cluster.open_relay(alice.signer(), node, None);
         let (listener, dialer) =
             tokio::join!(listener, recipient.cluster.open_relay(recipient.signer(), node, Some(item_number)));

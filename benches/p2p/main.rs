@@ -74,7 +74,7 @@ async fn compare(rounds: usize, files: usize, bytes: usize) {
     let mut alice = fixture.serve();
     let recipient = fixture.open_session("bob").await;
     let mut node = wait_for("Alice is online and connected to a relay", async || {
-        recipient.inbox().await.ok()?.into_iter().find_map(|item| item.letter.presence?.node)
+        recipient.inbox().await.ok()?.into_iter().find_map(|item| item.item.presence?.node)
     })
     .await;
     let (mut curl, mut direct, mut relayed, mut memory) = (f64::MAX, f64::MAX, f64::MAX, 0.0);
@@ -105,7 +105,7 @@ async fn compare(rounds: usize, files: usize, bytes: usize) {
         alice.kill();
         alice = fixture.serve();
         node = wait_for("Alice is back online", async || {
-            let presence = recipient.inbox().await.ok()?.into_iter().find_map(|item| item.letter.presence)?;
+            let presence = recipient.inbox().await.ok()?.into_iter().find_map(|item| item.item.presence)?;
             presence.node.filter(|_| presence.addresses != [UNREACHABLE_ADDRESS.parse().unwrap()])
         })
         .await;

@@ -71,7 +71,7 @@ async fn expect_dial_error(tls: &NodeTlsConfig, cluster: &TestCluster) -> String
     let result = dial(
         tls,
         member,
-        DialTarget { node: NodeId(1), incarnation: None, address: address.into(), level: ClusterVersion::OLDEST },
+        DialTarget { node: NodeId(1), incarnation: None, address: address.into(), version: ClusterVersion::OLDEST },
         PeerTrafficClass::Control,
         Duration::from_secs(10),
         empty_log_position(),
@@ -165,7 +165,7 @@ async fn non_members_are_rejected_with_distinct_log_messages() {
     let result = dial(
         &tls,
         member,
-        DialTarget { node: NodeId(1), incarnation: None, address: address.into(), level: ClusterVersion::OLDEST },
+        DialTarget { node: NodeId(1), incarnation: None, address: address.into(), version: ClusterVersion::OLDEST },
         PeerTrafficClass::Control,
         Duration::from_secs(10),
         empty_log_position(),
@@ -179,7 +179,7 @@ async fn non_members_are_rejected_with_distinct_log_messages() {
     dial(
         &tls,
         member,
-        DialTarget { node: NodeId(1), incarnation: None, address: address.into(), level: ClusterVersion::OLDEST },
+        DialTarget { node: NodeId(1), incarnation: None, address: address.into(), version: ClusterVersion::OLDEST },
         PeerTrafficClass::Control,
         Duration::from_secs(10),
         empty_log_position(),

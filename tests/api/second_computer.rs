@@ -110,7 +110,7 @@ async fn slow_approval_does_not_lift_a_revocation_that_came_after_its_start() {
     alice(&fixture, "revoke @trip/b.png bob").await;
     fixture.run_ok("request @trip/locked_a.png --views 3 --user bob").await;
     let session = testkit::p2p::open_session(&fixture, "alice").await;
-    let request = session.inbox_item(3).await.unwrap().letter;
+    let request = session.inbox_item(3).await.unwrap().item;
     let mut photos = Photos::open(&session, &ImageSizeLimits::default()).await.unwrap();
     alice(&fixture, "revoke @trip/a.png bob").await;
 
@@ -211,8 +211,8 @@ async fn large_record_is_stored_as_blobs_and_is_sent_again_if_they_are_lost() {
     // A listing finds the loss first, as in the gallery.
     set_up(&fixture, "phone").await;
     run_on(&fixture, "phone", 0, "images").await;
-    let refusal = run_on(&fixture, "phone", 5, "share @copy/second.png --to bob=9").await;
-    assert!(refusal.contains("lost a part of your record"), "{refusal}");
+    let rejection = run_on(&fixture, "phone", 5, "share @copy/second.png --to bob=9").await;
+    assert!(rejection.contains("lost a part of your record"), "{rejection}");
     run_on(&fixture, "phone", 0, "share @copy/second.png --to bob=9").await;
 
     alice(&fixture, "images").await;

@@ -229,8 +229,8 @@ async fn empty_cluster_keeps_its_version_under_a_later_release_until_the_upgrade
     spawn_release(&mut cluster, 1, NEXT);
     wait_for_election_record(&cluster).await;
     cluster.run_client_ok("set color blue").await;
-    let (_, _, refusal) = cluster.run_client("upgrade finish").await;
-    assert!(refusal.contains("pass --yes"), "{refusal}");
+    let (_, _, rejection) = cluster.run_client("upgrade finish").await;
+    assert!(rejection.contains("pass --yes"), "{rejection}");
     assert_eq!(cluster.wait_for_status(1).await.level, ClusterVersion::NEWEST);
 
     let (_, stdout, stderr) = cluster.run_client("upgrade finish --yes --output json").await;

@@ -124,7 +124,7 @@ impl OldCluster {
             log.save_vote(&Vote::new(term, self.members[&id])).await.unwrap();
         }
         let log_id = LogId::new_term_index(term, self.last_entry.index() + 1);
-        let entry = Entry { log_id, payload: Payload::Normal(RaftCommand::Level(RAISED)) };
+        let entry = Entry { log_id, payload: Payload::Normal(RaftCommand::SetVersion(RAISED)) };
         append(&data_path(&self.cluster, id), self.members[&id], &[entry]).await;
     }
 

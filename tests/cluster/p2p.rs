@@ -168,10 +168,10 @@ async fn assert_only_the_latest_server_clears_the_presence(fixture: &SharingFixt
     let earlier = P2pServer::open(alice.clone(), 0).await.unwrap();
     let latest = P2pServer::open(alice.clone(), 0).await.unwrap();
     earlier.close().await;
-    let presence = alice.inbox_item(1).await.unwrap().letter.presence.unwrap();
+    let presence = alice.inbox_item(1).await.unwrap().item.presence.unwrap();
     assert_eq!(presence.addresses, latest.addresses().await);
     latest.close().await;
-    assert_eq!(alice.inbox_item(1).await.unwrap().letter.presence, None);
+    assert_eq!(alice.inbox_item(1).await.unwrap().item.presence, None);
 }
 
 /// Fetches an offer into `directory`, and cancels the download once `limit` bytes have arrived.
@@ -222,7 +222,7 @@ async fn peers_accept_only_the_offered_file_and_current_keys() {
     // Carol forges an inbox item addressed to herself. Alice's server checks it with the cluster.
     let carol = open_session(&fixture, "carol").await;
     let mut forged_item = inbox_item;
-    forged_item.letter.to =
+    forged_item.item.to =
         carol.cluster.user(Some(carol.signer()), testkit::users::unique_request_id(), "carol").await.unwrap();
     let forged_offer = IncomingOffer::from_inbox_item(&forged_item, carol.identity.user()).unwrap();
 

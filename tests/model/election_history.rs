@@ -126,7 +126,7 @@ fn assert_election_is_recorded(fault: Fault, successor: Option<NodeId>) {
         let (announced, history) = outcome.unwrap_or_else(|error| panic!("seed {seed}, {fault:?}: {error}"));
         assert_eq!(announced.vacancy, Some(history[0].coordinator));
         assert_eq!((announced.votes.len(), announced.standings.len()), (2, 2));
-        assert_eq!(history[1], ElectionResult { handed_over_to: successor, ..announced }, "seed {seed}, {fault:?}");
+        assert_eq!(history[1], ElectionResult { transferred_to: successor, ..announced }, "seed {seed}, {fault:?}");
     }
 }
 

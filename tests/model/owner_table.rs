@@ -58,11 +58,11 @@ async fn scenario(world: SimWorld) -> Result<(), InvariantViolation> {
     let command =
         UserAccountCommand::Register { name: "a".into(), keys: KEYS, admission: RegistrationAuthorization::Open };
     write(&world, LedgerRequest::User { signed: Some(signed(&world)), command }).await.unwrap();
-    leader.propose(RaftCommand::Level(ClusterVersion::OLDEST)).await.unwrap();
+    leader.propose(RaftCommand::SetVersion(ClusterVersion::OLDEST)).await.unwrap();
     for _ in 0..ROUNDS {
         write(&world, expiry_removal(&world).into()).await.unwrap();
     }
-    leader.propose(RaftCommand::Level(ClusterVersion::OWNER_TABLE)).await.unwrap();
+    leader.propose(RaftCommand::SetVersion(ClusterVersion::OWNER_TABLE)).await.unwrap();
 
     let owner = |action| LedgerRequest::Owner(Box::new(OwnerCommand { signed: signed(&world), action }));
     let mut parts: Vec<RecordPart> = Vec::new();

@@ -96,7 +96,7 @@ async fn released_logs_and_backups_are_readable() {
         assert_eq!(codec::encode_snapshot(&restored).unwrap(), snapshot, "cluster version {version}");
 
         let upgraded = [replayed.state().clone(), restored].map(|mut state| {
-            state.apply(length + 1, RaftCommand::Level(ClusterVersion::NEWEST), &mut Vec::new());
+            state.apply(length + 1, RaftCommand::SetVersion(ClusterVersion::NEWEST), &mut Vec::new());
             state
         });
         assert_eq!(

@@ -26,7 +26,7 @@ fn apply_on_day(state: &mut ReplicatedState, day: u64, ids: impl IntoIterator<It
 #[test]
 fn restored_state_remembers_the_latest_100_000_writes() {
     let mut state = ReplicatedState::default();
-    state.apply(1, RaftCommand::Level(ClusterVersion::WRITE_HISTORY), &mut Vec::new());
+    state.apply(1, RaftCommand::SetVersion(ClusterVersion::WRITE_HISTORY), &mut Vec::new());
     apply_on_day(&mut state, 1, 0..112_500);
     apply_on_day(&mut state, 2, []);
 

@@ -3,7 +3,7 @@
 //!
 //! Operators refer to nodes, but Raft counts *members*. A member is one *incarnation* of a node: the node with one
 //! particular data directory. A node that is being replaced has two members at the same time, so each rule states which
-//! one it applies to. In field names, a *place* is a member's addresses, and *leaves* are the members to remove.
+//! one it applies to. In field names, *leaves* are the members to remove.
 //!
 //! A new member first copies the log as a *learner*, which has no vote. If it does not catch up in time, it remains a
 //! learner, so that the next attempt need not copy everything again.
@@ -24,12 +24,12 @@ use image_cloud_protocol::membership::{
 use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 use thiserror::Error;
 
-/// The latest membership in a node's log, which may not be committed yet. [`places`](Self::places) also includes the
+/// The latest membership in a node's log, which may not be committed yet. [`addresses`](Self::addresses) also includes the
 /// members of the last committed membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Membership {
     /// The addresses of every member.
-    pub places: BTreeMap<MemberId, MemberAddresses>,
+    pub addresses: BTreeMap<MemberId, MemberAddresses>,
     /// The voters. During joint consensus, the union of the old and new voters.
     pub voters: BTreeSet<MemberId>,
     /// The voters after the in-progress change. Equal to `voters` if there is none.
@@ -43,7 +43,7 @@ pub struct Membership {
 impl Membership {
     /// Whether no membership is known, because the cluster is not bootstrapped or this node has not joined yet.
     pub fn is_empty(&self) -> bool {
-        self.places.is_empty()
+        self.addresses.is_empty()
     }
 
     /// Whether a joint consensus change is in progress.
@@ -53,7 +53,7 @@ impl Membership {
 
     /// Returns the member's role, or `None` for a non-member.
     pub fn role(&self, member: MemberId) -> Option<MemberRole> {
-        if !self.places.contains_key(&member) {
+        if !self.addresses.contains_key(&member) {
             None
         } else if self.voters.contains(&member) {
             Some(MemberRole::Voter)
@@ -71,22 +71,22 @@ impl Membership {
         if let Some(voter) = self.voters.iter().rfind(|member| member.node == node) {
             return Some(*voter);
         }
-        self.places.keys().rfind(|member| member.node == node).copied()
+        self.addresses.keys().rfind(|member| member.node == node).copied()
     }
 
     pub fn nodes(&self) -> BTreeSet<NodeId> {
-        self.places.keys().map(|member| member.node).collect()
+        self.addresses.keys().map(|member| member.node).collect()
     }
 
     /// Returns the addresses of the member that `node` [resolves to](Self::resolve_member).
     pub fn addresses_of(&self, node: NodeId) -> Option<&MemberAddresses> {
-        self.places.get(&self.resolve_member(node)?)
+        self.addresses.get(&self.resolve_member(node)?)
     }
 
     /// Fills in `since_unix_ms`, the time at which the member was added. A member that is added again at the same
     /// addresses keeps its existing time. Any other gets `now_unix_ms`.
     pub fn with_timestamp(&self, member: MemberId, addresses: MemberAddresses, now_unix_ms: u64) -> MemberAddresses {
-        let since_unix_ms = match self.places.get(&member) {
+        let since_unix_ms = match self.addresses.get(&member) {
             Some(current) if current.has_same_addresses(&addresses) => current.since_unix_ms,
             _ => Some(now_unix_ms),
         };
@@ -94,7 +94,7 @@ impl Membership {
     }
 
     fn members_of(&self, node: NodeId) -> BTreeSet<MemberId> {
-        self.places.keys().filter(|member| member.node == node).copied().collect()
+        self.addresses.keys().filter(|member| member.node == node).copied().collect()
     }
 }
 
@@ -109,7 +109,7 @@ pub enum ValidatedMembershipChange {
         /// Add or replace.
         change: MembershipChangeKind,
         node: NodeId,
-        place: MemberAddresses,
+        addresses: MemberAddresses,
         /// Timeout for the new member to catch up.
         wait: Duration,
     },
@@ -146,7 +146,7 @@ impl ValidatedMembershipChange {
                 return Err(InvalidMembershipChangeError::Unreachable { address: address.to_string() });
             }
         }
-        Ok(ValidatedMembershipChange::Admit { change, node, place: addresses, wait: Duration::from_millis(wait_ms) })
+        Ok(ValidatedMembershipChange::Admit { change, node, addresses, wait: Duration::from_millis(wait_ms) })
     }
 }
 
@@ -181,17 +181,17 @@ pub struct MembershipContext<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MembershipChangePlan {
     /// The leader itself is leaving. It transfers leadership, and the next leader makes the change.
-    HandOverFirst,
+    TransferFirst,
     /// Add the member as a learner, wait for it to catch up, then promote it to voter in place of `leaves`.
     TakeIn {
         member: MemberId,
-        place: MemberAddresses,
+        addresses: MemberAddresses,
         leaves: BTreeSet<MemberId>,
     },
     /// Change the addresses of a member.
     Move {
         member: MemberId,
-        place: MemberAddresses,
+        addresses: MemberAddresses,
     },
     Remove {
         leaves: BTreeSet<MemberId>,
@@ -210,11 +210,11 @@ pub enum MembershipChangeRejectedError {
         "node {node} is already a member ({member}, at {}), so nothing was changed; hint: to replace its disk or \
          machine, start the new node with --join, an empty --data directory and its own address, then run `client \
          members replace {node} ADDRESS`",
-        .place.http
+        .addresses.http
     )]
-    AlreadyMember { node: NodeId, member: MemberId, place: MemberAddresses },
-    #[error("{address} conflicts with node {other}, which uses {} and {}; hint: give each node its own addresses", .place.http, .place.peer)]
-    Overlap { address: String, other: NodeId, place: MemberAddresses },
+    AlreadyMember { node: NodeId, member: MemberId, addresses: MemberAddresses },
+    #[error("{address} conflicts with node {other}, which uses {} and {}; hint: give each node its own addresses", .addresses.http, .addresses.peer)]
+    Overlap { address: String, other: NodeId, addresses: MemberAddresses },
     #[error("{address} cannot serve both clients and peers; hint: set a different peer address with --peer")]
     OneAddress { address: String },
     #[error("cannot remove node {node} because it is the last voter; hint: stop the node instead")]
@@ -279,8 +279,8 @@ pub fn precheck(
         MembershipChangeKind::Add => {
             // Only a voter blocks the request. A learner is left over from an interrupted change, which may be resumed.
             if let Some(voter) = members.iter().find(|member| membership.voters.contains(member)) {
-                let place = membership.places[voter].clone();
-                return Err(MembershipChangeRejectedError::AlreadyMember { node, member: *voter, place });
+                let addresses = membership.addresses[voter].clone();
+                return Err(MembershipChangeRejectedError::AlreadyMember { node, member: *voter, addresses });
             }
         }
         MembershipChangeKind::Replace | MembershipChangeKind::Remove => {
@@ -305,7 +305,7 @@ fn check_addresses(
     if addresses.http == addresses.peer {
         return Err(MembershipChangeRejectedError::OneAddress { address: addresses.http.to_string() });
     }
-    for (other, other_addresses) in &membership.places {
+    for (other, other_addresses) in &membership.addresses {
         if other.node == node || !other_addresses.overlaps(addresses) {
             continue;
         }
@@ -314,7 +314,7 @@ fn check_addresses(
         return Err(MembershipChangeRejectedError::Overlap {
             address: address.to_string(),
             other: other.node,
-            place: other_addresses.clone(),
+            addresses: other_addresses.clone(),
         });
     }
     Ok(())
@@ -335,7 +335,7 @@ pub fn plan_removal(
     let joining = None;
     check_quorum(context, joining, &outgoing)?;
     Ok(if outgoing.contains(&context.me) {
-        MembershipChangePlan::HandOverFirst
+        MembershipChangePlan::TransferFirst
     } else {
         MembershipChangePlan::Remove { leaves: outgoing }
     })
@@ -368,7 +368,7 @@ pub fn plan_admission(
             if handshake.last_log.length > 0 {
                 return Err(MembershipChangeRejectedError::NotEmpty { member, entries: handshake.last_log.length });
             }
-            if membership.places.len() >= MAX_MEMBERS {
+            if membership.addresses.len() >= MAX_MEMBERS {
                 return Err(MembershipChangeRejectedError::TooMany);
             }
         }
@@ -380,9 +380,9 @@ pub fn plan_admission(
     check_quorum(context, Some(member), &outgoing)?;
     let replaces_leader = outgoing.contains(&context.me);
     Ok(if replaces_leader {
-        MembershipChangePlan::HandOverFirst
+        MembershipChangePlan::TransferFirst
     } else {
-        MembershipChangePlan::TakeIn { member, place: addresses, leaves: outgoing }
+        MembershipChangePlan::TakeIn { member, addresses, leaves: outgoing }
     })
 }
 
@@ -392,12 +392,16 @@ fn plan_move(
     member: MemberId,
     addresses: MemberAddresses,
 ) -> Result<MembershipChangePlan, MembershipChangeRejectedError> {
-    let current = &membership.places[&member];
+    let current = &membership.addresses[&member];
     if current.has_same_addresses(&addresses) {
-        return Err(MembershipChangeRejectedError::AlreadyMember { node: member.node, member, place: current.clone() });
+        return Err(MembershipChangeRejectedError::AlreadyMember {
+            node: member.node,
+            member,
+            addresses: current.clone(),
+        });
     }
-    let place = MemberAddresses { since_unix_ms: current.since_unix_ms, ..addresses };
-    Ok(MembershipChangePlan::Move { member, place })
+    let addresses = MemberAddresses { since_unix_ms: current.since_unix_ms, ..addresses };
+    Ok(MembershipChangePlan::Move { member, addresses })
 }
 
 /// Checks that a quorum of the resulting voters is reachable. `joining` has just responded, so it counts as reachable.
@@ -450,9 +454,9 @@ mod tests {
 
     /// Returns a membership of nodes 1 to `voters`, each in its first incarnation, on ports 8001, 8002 and so on.
     fn membership(voters: u16) -> Membership {
-        let places: BTreeMap<_, _> = (1..=voters).map(|node| (member(node, 1), addresses_at(8000 + node))).collect();
-        let members: BTreeSet<_> = places.keys().copied().collect();
-        Membership { places, voters: members.clone(), next_voters: members, log_length: 1, ..Membership::default() }
+        let addresses: BTreeMap<_, _> = (1..=voters).map(|node| (member(node, 1), addresses_at(8000 + node))).collect();
+        let members: BTreeSet<_> = addresses.keys().copied().collect();
+        Membership { addresses, voters: members.clone(), next_voters: members, log_length: 1, ..Membership::default() }
     }
 
     fn live(nodes: &[u16]) -> BTreeSet<MemberId> {
@@ -462,7 +466,7 @@ mod tests {
     fn empty_node(node: u16, incarnation: u64, port: u16) -> HandshakeNodeStatus {
         HandshakeNodeStatus {
             member: member(node, incarnation),
-            place: addresses_at(port),
+            addresses: addresses_at(port),
             last_log: LogPosition::default(),
         }
     }
@@ -502,9 +506,8 @@ mod tests {
         };
         let http = Some("127.0.0.1:8004");
         let wait = Duration::from_millis(DEFAULT_CATCH_UP_TIMEOUT_MS);
-        let admit = |change, addresses| {
-            Ok(ValidatedMembershipChange::Admit { change, node: NodeId(4), place: addresses, wait })
-        };
+        let admit =
+            |change, addresses| Ok(ValidatedMembershipChange::Admit { change, node: NodeId(4), addresses, wait });
         assert_eq!(
             request(MembershipChangeKind::Add, 4, http, None, None),
             admit(MembershipChangeKind::Add, addresses_at(8004))
@@ -558,7 +561,7 @@ mod tests {
             |membership: &Membership, addresses| membership.with_timestamp(member(1, 1), addresses, 7).since_unix_ms;
         assert_eq!(since(&single_node, addresses_at(8001)), None, "an initial member has no timestamp");
         assert_eq!(since(&single_node, addresses_at(8009)), Some(7));
-        single_node.places.insert(member(1, 1), MemberAddresses { since_unix_ms: Some(5), ..addresses_at(8001) });
+        single_node.addresses.insert(member(1, 1), MemberAddresses { since_unix_ms: Some(5), ..addresses_at(8001) });
         assert_eq!(since(&single_node, addresses_at(8001)), Some(5));
     }
 
@@ -570,7 +573,7 @@ mod tests {
             let outgoing = outgoing.iter().copied().collect();
             Ok(MembershipChangePlan::TakeIn {
                 member: member(node, incarnation),
-                place: addresses_at(port),
+                addresses: addresses_at(port),
                 leaves: outgoing,
             })
         };
@@ -633,12 +636,12 @@ mod tests {
         cluster.removed.insert(member(4, 9));
         let result = admit(&cluster, &[1, 2, 3], MembershipChangeKind::Add, 4, 8004, empty_node(4, 9, 8004));
         assert_eq!(result, Err(MembershipChangeRejectedError::WasRemoved { member: member(4, 9) }));
-        cluster.places.insert(member(4, 8), addresses_at(8004));
+        cluster.addresses.insert(member(4, 8), addresses_at(8004));
         let resumed = admit(&cluster, &[1, 2, 3], MembershipChangeKind::Add, 4, 8004, with_log(4, 8));
         let outgoing = BTreeSet::new();
         assert_eq!(
             resumed,
-            Ok(MembershipChangePlan::TakeIn { member: member(4, 8), place: addresses_at(8004), leaves: outgoing })
+            Ok(MembershipChangePlan::TakeIn { member: member(4, 8), addresses: addresses_at(8004), leaves: outgoing })
         );
     }
 
@@ -648,7 +651,7 @@ mod tests {
         let moved =
             HandshakeNodeStatus { last_log: LogPosition { term: Term(1), length: 5 }, ..empty_node(2, 1, 8012) };
         let plan = admit(&membership(3), &[1, 2, 3], MembershipChangeKind::Replace, 2, 8012, moved);
-        assert_eq!(plan, Ok(MembershipChangePlan::Move { member: member(2, 1), place: addresses_at(8012) }));
+        assert_eq!(plan, Ok(MembershipChangePlan::Move { member: member(2, 1), addresses: addresses_at(8012) }));
     }
 
     /// Neither the last voter nor a voter currently needed for quorum can be removed. The leader transfers leadership
@@ -660,7 +663,7 @@ mod tests {
             remove(&membership(3), &[1, 2, 3], 2),
             Ok(MembershipChangePlan::Remove { leaves: [member(2, 1)].into() })
         );
-        assert_eq!(remove(&membership(3), &[1, 2, 3], 1), Ok(MembershipChangePlan::HandOverFirst));
+        assert_eq!(remove(&membership(3), &[1, 2, 3], 1), Ok(MembershipChangePlan::TransferFirst));
         assert_eq!(
             remove(&membership(3), &[1, 3], 2),
             Ok(MembershipChangePlan::Remove { leaves: [member(2, 1)].into() }),
@@ -682,7 +685,7 @@ mod tests {
         assert!(grown.is_ok(), "three of five voters are reachable: {grown:?}");
         let replaced =
             admit(&membership(3), &[1, 2, 3], MembershipChangeKind::Replace, 1, 8011, empty_node(1, 9, 8011));
-        assert_eq!(replaced, Ok(MembershipChangePlan::HandOverFirst));
+        assert_eq!(replaced, Ok(MembershipChangePlan::TransferFirst));
     }
 
     /// If two of three nodes have lost their data, the third cannot commit alone.
@@ -718,7 +721,7 @@ mod tests {
     fn node_id_resolves_to_voter_then_replacement() {
         let mut cluster = membership(3);
         let replacement = member(2, 9);
-        cluster.places.insert(replacement, addresses_at(8012));
+        cluster.addresses.insert(replacement, addresses_at(8012));
         assert_eq!(cluster.resolve_member(NodeId(2)), Some(member(2, 1)));
         assert_eq!(cluster.role(replacement), Some(MemberRole::Learner));
         cluster.voters.insert(replacement);

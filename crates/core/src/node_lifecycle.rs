@@ -59,7 +59,7 @@ pub struct NodeRecoverySettings {
     /// This node.
     pub me: NodeId,
     /// Response timeout before trying the next peer.
-    pub answer_limit: Duration,
+    pub response_timeout: Duration,
     /// Retry delay after a response from a peer that is not Active.
     pub pause: Duration,
     /// Time in the Recovering state after which the node accepts jobs without being in sync.
@@ -73,7 +73,7 @@ impl NodeRecoverySettings {
     pub fn new(me: NodeId) -> Self {
         NodeRecoverySettings {
             me,
-            answer_limit: Duration::from_secs(1),
+            response_timeout: Duration::from_secs(1),
             pause: Duration::from_millis(20),
             jobs_only_after: Duration::from_secs(2),
             warm_up: Duration::from_millis(50),
@@ -240,7 +240,7 @@ impl NodeRecovery {
         let sync_deadline = match &self.sync {
             StateSyncProgress::Done => return None,
             StateSyncProgress::Requesting(search) => match search.in_flight {
-                Some(request) => request.sent_at + self.settings.answer_limit,
+                Some(request) => request.sent_at + self.settings.response_timeout,
                 None => search.next_request_at,
             },
             StateSyncProgress::CatchingUp { .. } => self.recovery_started_at + self.settings.warm_up,
@@ -418,7 +418,7 @@ impl NodeRecovery {
         if now < search.next_request_at {
             return;
         }
-        let response_timeout = self.settings.answer_limit;
+        let response_timeout = self.settings.response_timeout;
         let mut has_timed_out = false;
         if let Some(request) = search.in_flight {
             has_timed_out = now.since(request.sent_at) >= response_timeout;

@@ -197,13 +197,13 @@ mod tests {
     fn repeats_show_median_shares_and_count_a_transfer_once() {
         let text = compare_repeats(|run, side, repeat| {
             run.totals.successful = 100;
-            run.nodes[0].answers = [[33, 34, 38], [0, 0, 0]][side][repeat];
+            run.nodes[0].responses = [[33, 34, 38], [0, 0, 0]][side][repeat];
             let elections = &mut run.elections;
             elections.truncate(2);
             elections[0].result.coordinator.node = NodeId(1);
-            elections[0].result.handed_over_to = [None, Some(NodeId(2))][side];
+            elections[0].result.transferred_to = [None, Some(NodeId(2))][side];
             elections[1].result.coordinator.node = NodeId(2);
-            elections[1].result.handed_over_to = None;
+            elections[1].result.transferred_to = None;
         });
         for expected in [
             "old new change",

@@ -48,14 +48,14 @@ pub fn attempt(node: Option<u16>, placed_by: JobPlacementSource, failure: Option
 
 pub fn success_record(index: u64, node: u16, sent_ms: u64, finished_ms: u64) -> LoadRequestRecord {
     let outcome =
-        LoadRequestOutcome::Answered { node: NodeId(node), job_time: Duration::from_millis(5), bytes_out: 110_000 };
+        LoadRequestOutcome::Responded { node: NodeId(node), job_time: Duration::from_millis(5), bytes_out: 110_000 };
     LoadRequestRecord {
         times: None,
         is_warm_up: false,
         index,
         client: index as u32 % 50,
         kind: LoadRequestKind::Seal,
-        picture: index as usize % 2,
+        image_index: index as usize % 2,
         intended: Duration::from_millis(sent_ms),
         sent: Duration::from_millis(sent_ms),
         finished: Duration::from_millis(finished_ms),
@@ -107,7 +107,7 @@ pub fn election_event(node: u16, seq: u64, at_ms: i64, term: u64, cause: Electio
         votes: vec![NodeId(node), NodeId(3)],
         voters: 3,
         took_micros: 23_400,
-        handed_over_to: None,
+        transferred_to: None,
     };
     event(node, seq, at_ms, NodeEventKind::Elected(result))
 }

@@ -33,7 +33,7 @@ pub enum MessageKind {
     Nomination,
     NominationAccepted,
     Coordinator,
-    HandingOver,
+    Transferring,
     PreVote,
     PreVoteResponse,
     RequestVote,
@@ -48,7 +48,7 @@ impl MessageKind {
     pub const fn protocol(self) -> ConsensusProtocol {
         use MessageKind::*;
         match self {
-            LoadQuery | LoadResponse | Nomination | NominationAccepted | Coordinator | HandingOver => {
+            LoadQuery | LoadResponse | Nomination | NominationAccepted | Coordinator | Transferring => {
                 ConsensusProtocol::Bully
             }
             PreVote
@@ -260,8 +260,8 @@ fn describe_election_message(message: &ElectionMessage, to: u16, freezes_loads: 
             };
             MessageKind::Coordinator.describe(format!("Coordinator: elected in term {}", leadership.term), explanation)
         }
-        ElectionMessage::HandingOver { cause, .. } => {
-            MessageKind::HandingOver.describe("HandingOver: transferring leadership", format!("Reason: {cause}."))
+        ElectionMessage::Transferring { cause, .. } => {
+            MessageKind::Transferring.describe("HandingOver: transferring leadership", format!("Reason: {cause}."))
         }
     }
 }

@@ -553,7 +553,7 @@ fn snapshot_node(cluster: &SimCluster, index: usize) -> SimulatedNodeState {
         Some(election::ElectionPhase::Nominated) => "awaiting nominee",
         Some(election::ElectionPhase::Campaigning) => "candidate",
         Some(election::ElectionPhase::RaftSaidNo) => "lost the vote",
-        Some(election::ElectionPhase::HandingOver) => "transferring leadership",
+        Some(election::ElectionPhase::Transferring) => "transferring leadership",
     };
     SimulatedNodeState {
         is_up: is_running(cluster, index),

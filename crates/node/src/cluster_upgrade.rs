@@ -51,10 +51,10 @@ const PROPOSAL_RETRY_DELAY: Duration = Duration::from_millis(50);
 pub(crate) enum UpgradeError {
     /// A member's binary does not support the new version, so raising it would lock the member out.
     #[error(
-        "node {node} runs a release older than {level}; hint: upgrade its binary, or remove it with `client members \
+        "node {node} runs a release older than {version}; hint: upgrade its binary, or remove it with `client members \
          remove {node}`"
     )]
-    OutdatedBinary { node: NodeId, level: ClusterVersion },
+    OutdatedBinary { node: NodeId, version: ClusterVersion },
     /// A member did not respond, so its version is unknown.
     #[error(
         "cannot check the version of node {node} ({error}); hint: start it, or remove it with `client members remove \
@@ -80,7 +80,7 @@ async fn raise_to(raft: &RaftNode, peers: &PeerPool, version: ClusterVersion) ->
         return Ok(raft.cluster_version());
     }
     if version > ClusterVersion::OLDEST {
-        let members = raft.group().membership().places;
+        let members = raft.group().membership().addresses;
         let others = members.into_iter().filter(|(member, _)| *member != raft.group().me());
         let checks = others.map(|(member, addresses)| check_support(raft, peers, member.node, addresses, version));
         futures::future::try_join_all(checks).await?;
@@ -88,7 +88,7 @@ async fn raise_to(raft: &RaftNode, peers: &PeerPool, version: ClusterVersion) ->
     if pause::is_request_stale() {
         return Err(stale_write_error().into());
     }
-    raft.group().propose(RaftCommand::Level(version)).await?;
+    raft.group().propose(RaftCommand::SetVersion(version)).await?;
     Ok(version)
 }
 
@@ -103,8 +103,9 @@ async fn check_support(
     match peers.identify(node, addresses.peer, version, handshake_timeout(raft)).await {
         Ok(_) => Ok(()),
         Err(DialError::Wire {
-            error: PeerProtocolError::OtherLevel(VersionMismatchError::TooOldThere { .. }), ..
-        }) => Err(UpgradeError::OutdatedBinary { node, level: version }),
+            error: PeerProtocolError::OtherVersion(VersionMismatchError::TooOldThere { .. }),
+            ..
+        }) => Err(UpgradeError::OutdatedBinary { node, version }),
         Err(error) => Err(UpgradeError::Unreachable { node, error }),
     }
 }
@@ -124,7 +125,7 @@ pub(crate) async fn initialize_cluster_version(raft: RaftNode, peers: PeerPool) 
             return;
         }
         let previous = raft.cluster_version();
-        let result = raft.group().propose(RaftCommand::Level(ClusterVersion::OLDEST)).await;
+        let result = raft.group().propose(RaftCommand::SetVersion(ClusterVersion::OLDEST)).await;
         if result.is_err() {
             tokio::time::sleep(PROPOSAL_RETRY_DELAY).await;
         } else if !is_new {

@@ -68,7 +68,8 @@ pub struct BackupMember {
     /// The node ID and incarnation.
     pub member: MemberId,
     /// The member's addresses.
-    pub place: MemberAddresses,
+    #[serde(rename = "place")]
+    pub addresses: MemberAddresses,
 }
 
 /// The number of users, images and keys in the replicated state.
@@ -213,7 +214,7 @@ mod tests {
             position: LogPosition { term: Term(2), length: 70 },
             made_unix_ms: 1_700_000_000_000,
             keys: vec![KeyId([5; 8])],
-            members: vec![BackupMember { member, place: MemberAddresses::new(address(8001), address(9001)) }],
+            members: vec![BackupMember { member, addresses: MemberAddresses::new(address(8001), address(9001)) }],
             amount: RecordCounts { users: 2, images: 1, keys: 14 },
         }
     }

@@ -150,7 +150,8 @@ pub enum ElectionMessage {
     },
     /// Notifies the receiver of an upcoming leadership transfer. The message only carries the reason; Raft performs the
     /// transfer.
-    HandingOver {
+    #[serde(rename = "HandingOver")]
+    Transferring {
         /// The current term and coordinator.
         leadership: ElectedCoordinator,
         /// The reason for the transfer.
@@ -181,7 +182,8 @@ pub struct ElectionResult {
     /// Time from suspicion to confirmation, in microseconds.
     pub took_micros: u64,
     /// The node to which the winner then transferred leadership, if the least-loaded node's log was behind.
-    pub handed_over_to: Option<NodeId>,
+    #[serde(rename = "handed_over_to")]
+    pub transferred_to: Option<NodeId>,
 }
 
 /// An election, with details that are not stored in the log.
@@ -200,7 +202,7 @@ impl ElectionCause {
     pub const fn is_leadership_transfer(self) -> bool {
         matches!(
             self,
-            ElectionCause::HandOver
+            ElectionCause::Transfer
                 | ElectionCause::LessLoaded
                 | ElectionCause::Preferred
                 | ElectionCause::PlannedStop

@@ -20,7 +20,8 @@ pub enum ElectionCause {
     /// No node has a known coordinator.
     NoCoordinator,
     /// The coordinator transferred leadership to this node, or lost leadership while trying to.
-    HandOver,
+    #[serde(rename = "hand_over")]
+    Transfer,
     /// The coordinator transferred leadership to a much less loaded node.
     LessLoaded,
     /// The coordinator transferred leadership to a preferred node.

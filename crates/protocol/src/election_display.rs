@@ -18,7 +18,7 @@ impl fmt::Display for ElectionCause {
             ElectionCause::Silence => "no heartbeat",
             ElectionCause::RaftSilence => "heartbeats but no Raft appends",
             ElectionCause::NoCoordinator => "no known coordinator",
-            ElectionCause::HandOver => "leadership transfer",
+            ElectionCause::Transfer => "leadership transfer",
             ElectionCause::LessLoaded => "leadership transfer to a less loaded node",
             ElectionCause::Preferred => "leadership transfer to a preferred node",
             ElectionCause::PlannedStop => "leadership transfer before shutdown",
@@ -131,7 +131,7 @@ impl ElectionResult {
         let whole_ms = self.took_micros / 1000;
         let tenths = self.took_micros % 1000 / 100;
         writeln!(formatter, "; took {whole_ms}.{tenths} ms")?;
-        if let Some(successor) = self.handed_over_to {
+        if let Some(successor) = self.transferred_to {
             writeln!(formatter, "  Leadership transferred to node {successor}, which ranked higher and has caught up")?;
         }
         Ok(())
@@ -201,9 +201,9 @@ mod tests {
             votes: vec![NodeId(1), NodeId(3)],
             voters: 3,
             took_micros: 13_270,
-            handed_over_to: None,
+            transferred_to: None,
         };
-        let transferred = ElectionResult { handed_over_to: Some(NodeId(1)), ..result.clone() };
+        let transferred = ElectionResult { transferred_to: Some(NodeId(1)), ..result.clone() };
         let expected = "\
 Election result, term 4
   Coordinator: node 3, load 0.12 (only candidate)

@@ -60,7 +60,8 @@ pub enum NodeEventKind {
         coordinator: ElectedCoordinator,
     },
     /// This node transferred leadership to another node.
-    HandedOver {
+    #[serde(rename = "handed_over")]
+    Transferred {
         /// This node's leadership before the transfer.
         coordinator: ElectedCoordinator,
         /// The transfer target.
@@ -78,7 +79,8 @@ pub enum NodeEventKind {
         why: String,
     },
     /// A leadership transfer failed because the target was not ready. This node remains the coordinator.
-    HandOverRefused {
+    #[serde(rename = "hand_over_refused")]
+    TransferRefused {
         /// This node's leadership.
         coordinator: ElectedCoordinator,
         /// The transfer target.
@@ -157,14 +159,14 @@ impl fmt::Display for NodeEventKind {
             NodeEventKind::CoordinatorKnown { coordinator } => {
                 write!(formatter, "node {} is coordinator for term {}", coordinator.node, coordinator.term)
             }
-            NodeEventKind::HandedOver { to, cause, took_micros, .. } => {
+            NodeEventKind::Transferred { to, cause, took_micros, .. } => {
                 let milliseconds = *took_micros as f64 / 1000.0;
                 write!(formatter, "transferred leadership to node {to} in {milliseconds:.1} ms ({cause})")
             }
             NodeEventKind::CampaignRefused { campaign_term, why } => {
                 write!(formatter, "campaign started in term {campaign_term} failed: {why}")
             }
-            NodeEventKind::HandOverRefused { coordinator, to, why } => {
+            NodeEventKind::TransferRefused { coordinator, to, why } => {
                 write!(formatter, "leadership transfer to node {to} failed in term {}: {why}", coordinator.term)
             }
             NodeEventKind::Recovered { from, entries, took_ms } => {
@@ -207,7 +209,7 @@ mod tests {
         let lost_election = NodeEventKind::CampaignRefused { campaign_term: Term(4), why: reason.clone() };
         assert_eq!(lost_election.to_string(), "campaign started in term 4 failed: its log is behind");
         let coordinator = ElectedCoordinator { term: Term(4), node: NodeId(1) };
-        let failed_transfer = NodeEventKind::HandOverRefused { coordinator, to: NodeId(3), why: reason };
+        let failed_transfer = NodeEventKind::TransferRefused { coordinator, to: NodeId(3), why: reason };
         assert_eq!(failed_transfer.to_string(), "leadership transfer to node 3 failed in term 4: its log is behind");
     }
 
@@ -219,7 +221,7 @@ mod tests {
         for (event, expected) in [
             (NodeEventKind::Suspected { coordinator, why: String::new() }, "node 1 (term 4)"),
             (NodeEventKind::CoordinatorKnown { coordinator }, "node 1 is coordinator for term 4"),
-            (NodeEventKind::HandedOver { coordinator, to: peer, cause, took_micros: 12_700 }, "to node 3 in 12.7 ms"),
+            (NodeEventKind::Transferred { coordinator, to: peer, cause, took_micros: 12_700 }, "to node 3 in 12.7 ms"),
             (NodeEventKind::Recovered { from: Some(peer), entries: 7, took_ms: 90 }, "node 3: 7 entries in 90 ms"),
             (NodeEventKind::Recovered { from: None, entries: 7, took_ms: 90 }, "sync: 7 entries in 90 ms"),
             (NodeEventKind::PeerSilent { peer, for_ms: 5200 }, "node 3 is unreachable: no heartbeat for 5 s"),

@@ -64,7 +64,7 @@ impl InboxLedgerCommand {
     pub fn size_bytes(&self) -> usize {
         match &self.action {
             InboxAction::Write(item) => item.size_bytes(),
-            InboxAction::OfferKept { letter: offer, kept: blob, .. } => {
+            InboxAction::OfferBlob { item: offer, blob, .. } => {
                 offer.size_bytes() + BLOB_OVERHEAD_BYTES + blob.key.len()
             }
             InboxAction::Appear(presence) => {
@@ -102,11 +102,15 @@ pub enum InboxAction {
     /// offline.
     Appear(UserPresence),
     /// Creates an offer backed by a blob stored in the cluster.
-    OfferKept {
-        letter: NewInboxItem,
-        kept: OfferBlob,
+    #[serde(rename = "OfferKept")]
+    OfferBlob {
+        #[serde(rename = "letter")]
+        item: NewInboxItem,
+        #[serde(rename = "kept")]
+        blob: OfferBlob,
         /// The per-user blob quota configured on the receiving node.
-        most_bytes: u64,
+        #[serde(rename = "most_bytes")]
+        max_bytes: u64,
     },
 }
 
@@ -122,7 +126,8 @@ pub struct NewInboxItem {
     /// The original's file name, encrypted to the recipient because the log is replicated to every node.
     pub name: Vec<u8>,
     /// The item kind: request or offer.
-    pub matter: InboxItemKind,
+    #[serde(rename = "matter")]
+    pub kind: InboxItemKind,
 }
 
 impl NewInboxItem {
@@ -176,7 +181,8 @@ impl UserPresence {
 #[serde(rename = "LetterDone")]
 pub struct InboxOutcome {
     /// The affected item's number and state, or `None` if the command did not involve an item.
-    pub letter: Option<(u64, InboxItemState)>,
+    #[serde(rename = "letter")]
+    pub item: Option<(u64, InboxItemState)>,
 }
 
 /// Signed request body of `POST /api/v1/letters`.
@@ -202,8 +208,8 @@ pub enum InboxRequest {
         /// Hash of the encrypted file.
         hash: FileHash,
         /// The blob stored in the cluster. If omitted, the image can only be fetched from your machine.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        kept: Option<OfferBlob>,
+        #[serde(rename = "kept", default, skip_serializing_if = "Option::is_none")]
+        blob: Option<OfferBlob>,
     },
     /// Approve a request for views of your image.
     Approve {
@@ -246,7 +252,8 @@ pub struct InboxPage {
     /// Commit index at which the items were read.
     pub commit: u64,
     /// The inbox items, oldest first.
-    pub letters: Vec<InboxItem>,
+    #[serde(rename = "letters")]
+    pub items: Vec<InboxItem>,
     /// Whether more items exist. To get the next page, pass the last number as `after=`.
     pub more: bool,
 }
@@ -269,7 +276,8 @@ pub struct InboxItem {
     /// Expiry time.
     pub until: UnixMillis,
     /// The item kind: request or offer.
-    pub matter: InboxItemKind,
+    #[serde(rename = "matter")]
+    pub kind: InboxItemKind,
     /// The item's current state.
     pub state: InboxItemState,
     /// The original's file name, encrypted to the recipient and base64-encoded.
@@ -280,8 +288,8 @@ pub struct InboxItem {
     #[serde(default, deserialize_with = "if_known")]
     pub presence: Option<UserPresence>,
     /// For an offer, the blob stored in the cluster.
-    #[serde(default, deserialize_with = "if_known", skip_serializing_if = "Option::is_none")]
-    pub kept: Option<OfferBlob>,
+    #[serde(rename = "kept", default, deserialize_with = "if_known", skip_serializing_if = "Option::is_none")]
+    pub blob: Option<OfferBlob>,
 }
 
 /// HTTP routes for the inbox and the relay, shared by the client and the server.

@@ -286,7 +286,8 @@ pub enum KvBulkRequestItem {
 #[schema(as = BulkAnswers)]
 pub struct KvBulkResponse {
     /// The result of each request, in request order.
-    pub answers: Vec<KvBulkItemResult>,
+    #[serde(rename = "answers")]
+    pub results: Vec<KvBulkItemResult>,
 }
 
 /// The result of one request in a [`KvBulkRequest`].

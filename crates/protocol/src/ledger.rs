@@ -3,7 +3,7 @@
 //! The ledger is the replicated state. It has tables for key-value pairs, users, images, inbox items and share links.
 //! Every node applies each [`LedgerWriteCommand`] in log order, which yields a [`LedgerCommandResult`].
 //!
-//! An *inbox item* (`Letter` in the stored names) is one user's request or offer to another. A *right* is the number of
+//! An *inbox item* is one user's request or offer to another. A *right* is the number of
 //! times that a user may view an image.
 
 use std::borrow::Cow;
@@ -65,7 +65,8 @@ pub enum LedgerRequest {
     /// An image table command.
     Image(Box<ImageRightsCommand>),
     /// An inbox table command.
-    Letter(Box<InboxLedgerCommand>),
+    #[serde(rename = "Letter")]
+    Inbox(Box<InboxLedgerCommand>),
     /// A share link table command.
     Link(Box<ShareLinkCommand>),
     /// Charges an upload to the caller's storage quota before its body is read.
@@ -85,7 +86,8 @@ pub enum LedgerRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FencedRequest {
     Image(Box<ImageRightsCommand>),
-    Letter(Box<InboxLedgerCommand>),
+    #[serde(rename = "Letter")]
+    Inbox(Box<InboxLedgerCommand>),
     Link(Box<ShareLinkCommand>),
 }
 
@@ -93,7 +95,7 @@ impl FencedRequest {
     pub fn signed(&self) -> Option<SignatureKeyAndTime> {
         match self {
             FencedRequest::Image(command) => Some(command.signed),
-            FencedRequest::Letter(command) => Some(command.signed),
+            FencedRequest::Inbox(command) => Some(command.signed),
             FencedRequest::Link(command) => command.signed,
         }
     }
@@ -103,7 +105,7 @@ impl From<FencedRequest> for LedgerRequest {
     fn from(request: FencedRequest) -> LedgerRequest {
         match request {
             FencedRequest::Image(command) => LedgerRequest::Image(command),
-            FencedRequest::Letter(command) => LedgerRequest::Letter(command),
+            FencedRequest::Inbox(command) => LedgerRequest::Inbox(command),
             FencedRequest::Link(command) => LedgerRequest::Link(command),
         }
     }
@@ -127,7 +129,7 @@ impl LedgerWriteCommand {
             LedgerRequest::Kv(operations) => operations,
             LedgerRequest::User { .. }
             | LedgerRequest::Image(_)
-            | LedgerRequest::Letter(_)
+            | LedgerRequest::Inbox(_)
             | LedgerRequest::Link(_)
             | LedgerRequest::ReserveUpload { .. }
             | LedgerRequest::Owner(_)
@@ -149,7 +151,7 @@ impl LedgerWriteCommand {
             }
             LedgerRequest::User { .. } | LedgerRequest::ReserveUpload { .. } => SMALL_RECORD_BYTES,
             LedgerRequest::Image(command) => IMAGE_RECORD_BYTES + BYTES_PER_RIGHT * command.rights_count(),
-            LedgerRequest::Letter(command) => INBOX_ITEM_BYTES + command.size_bytes(),
+            LedgerRequest::Inbox(command) => INBOX_ITEM_BYTES + command.size_bytes(),
             LedgerRequest::Link(command) => command.size_bytes(),
             LedgerRequest::Owner(command) => command.size_bytes(),
             LedgerRequest::Fenced { .. } => self.unfenced().size_bytes(),
@@ -171,7 +173,7 @@ impl LedgerWriteCommand {
                         | UserAccountCommand::Reset { .. }
                 )
             }
-            LedgerRequest::Letter(command) => matches!(command.action, InboxAction::Close { .. }),
+            LedgerRequest::Inbox(command) => matches!(command.action, InboxAction::Close { .. }),
             LedgerRequest::Link(command) => matches!(command.action, ShareLinkAction::Close { .. }),
             LedgerRequest::Owner(command) => command.action == OwnerAction::RaiseFence,
             LedgerRequest::Fenced { .. } => self.unfenced().is_allowed_when_full(),
@@ -322,7 +324,8 @@ pub enum LedgerCommandOutput {
     /// The output of an image command.
     Image(ImageRightsOutcome),
     /// The output of an inbox command, or of an owner's share link command.
-    Letter(InboxOutcome),
+    #[serde(rename = "Letter")]
+    Inbox(InboxOutcome),
 }
 
 impl LedgerCommandResult {
@@ -333,7 +336,7 @@ impl LedgerCommandResult {
     pub fn kv(&self) -> Result<&[KvOperationResult], LedgerCommandRejection> {
         match &self.outcome {
             Ok(LedgerCommandOutput::Kv(results)) => Ok(results),
-            Ok(LedgerCommandOutput::User | LedgerCommandOutput::Image(_) | LedgerCommandOutput::Letter(_)) => Ok(&[]),
+            Ok(LedgerCommandOutput::User | LedgerCommandOutput::Image(_) | LedgerCommandOutput::Inbox(_)) => Ok(&[]),
             Err(rejection) => Err(*rejection),
         }
     }

@@ -1,8 +1,6 @@
 //! Errors returned when the ledger rejects a command.
 //!
-//! The ledger is the replicated state. In the variant names, a *letter* is an inbox item (a request for views or an
-//! offer of an image), a *right* is a user's permission to view an image, and *kept* refers to the files (blobs) that
-//! the cluster stores for users.
+//! The ledger is the replicated state. A *right* is a user's permission to view an image.
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -133,22 +131,27 @@ pub enum LedgerError {
     NotAnAdministrator,
     /// The inbox item does not exist, or the caller is neither its sender nor its recipient.
     #[error("request or offer does not exist or has expired; hint: run `client inbox` to list yours")]
-    NoSuchLetter,
+    #[serde(rename = "NoSuchLetter")]
+    NoSuchInboxItem,
     #[error("{}", format_already_resolved(*.state))]
-    LetterAnswered { state: InboxItemState },
+    #[serde(rename = "LetterAnswered")]
+    InboxItemNotOpen { state: InboxItemState },
     #[error("too many pending requests or offers to this user; hint: withdraw some, or wait for a response")]
-    TooManyLetters,
+    #[serde(rename = "TooManyLetters")]
+    TooManyInboxItems,
     /// The sender requested their own image, or offered an image to themselves.
     #[error("you own this image and have unlimited views")]
     ToOneself,
     #[error(
         "storage quota of {} per user exceeded; hint: free up space with `client withdraw` (fetched offers also \
          count; see `client inbox --all`), or serve the image from your own machine with `client share --no-keep`",
-        format_size(*.most_bytes)
+        format_size(*.max_bytes)
     )]
-    TooMuchKept {
+    #[serde(rename = "TooMuchKept")]
+    StorageQuotaExceeded {
         /// The per-user blob quota, in bytes.
-        most_bytes: u64,
+        #[serde(rename = "most_bytes")]
+        max_bytes: u64,
     },
     /// The share link does not exist, or does not include the image.
     #[error("this link has expired or been revoked")]
@@ -197,9 +200,10 @@ impl LedgerError {
             | LedgerError::Expired
             | LedgerError::NotTheOwner
             | LedgerError::NotAnAdministrator => ProblemCode::Denied,
-            LedgerError::NoSuchUser | LedgerError::NotNamed | LedgerError::NoSuchLetter | LedgerError::NoSuchLink => {
-                ProblemCode::NotFound
-            }
+            LedgerError::NoSuchUser
+            | LedgerError::NotNamed
+            | LedgerError::NoSuchInboxItem
+            | LedgerError::NoSuchLink => ProblemCode::NotFound,
             LedgerError::ViewOver => ProblemCode::Forgotten,
             LedgerError::NotAsExpected { .. }
             | LedgerError::BelowFloor { .. }
@@ -213,14 +217,14 @@ impl LedgerError {
             | LedgerError::OwnerIsFull
             | LedgerError::NotSoMany { .. }
             | LedgerError::NotReturnable
-            | LedgerError::LetterAnswered { .. }
-            | LedgerError::TooManyLetters
+            | LedgerError::InboxItemNotOpen { .. }
+            | LedgerError::TooManyInboxItems
             | LedgerError::LinkChanged
             | LedgerError::TooManyLinkImages { .. }
             | LedgerError::UploadsDiscarded
             | LedgerError::UploadsAwaitDeletion
             | LedgerError::ToOneself => ProblemCode::Conflict,
-            LedgerError::TooMuchKept { .. } | LedgerError::RecordIsFull => ProblemCode::StorageFull,
+            LedgerError::StorageQuotaExceeded { .. } | LedgerError::RecordIsFull => ProblemCode::StorageFull,
             LedgerError::Outdated => ProblemCode::Outdated,
         }
     }

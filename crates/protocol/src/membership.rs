@@ -260,7 +260,8 @@ pub struct HandshakeNodeStatus {
     /// The node ID and current incarnation.
     pub member: MemberId,
     /// The node's advertised addresses.
-    pub place: MemberAddresses,
+    #[serde(rename = "place")]
+    pub addresses: MemberAddresses,
     /// The node's last log position.
     pub last_log: LogPosition,
 }

@@ -77,7 +77,7 @@ impl From<&ElectionMessage> for MessageSummary {
             ElectionMessage::Coordinator { leadership, .. } => {
                 Self::new("Coordinator", format!("term {}", leadership.term))
             }
-            ElectionMessage::HandingOver { .. } => Self::new("HandingOver", String::new()),
+            ElectionMessage::Transferring { .. } => Self::new("HandingOver", String::new()),
         }
     }
 }

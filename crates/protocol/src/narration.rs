@@ -104,7 +104,7 @@ mod tests {
             votes: Vec::new(),
             voters: 5,
             took_micros: 0,
-            handed_over_to: None,
+            transferred_to: None,
         }
     }
 
@@ -139,7 +139,7 @@ node 3 elected coordinator in term 8: lowest eligible load
         assert_eq!(reason_suffix(&result(ElectionCause::PlannedStop)), ": node 2 is stopping");
         assert_eq!(reason_suffix(&result(ElectionCause::LessLoaded)), ": much lower load than node 2");
         for cause in [
-            ElectionCause::HandOver,
+            ElectionCause::Transfer,
             ElectionCause::Preferred,
             ElectionCause::DiskStall,
             ElectionCause::MembershipChange,

@@ -6,7 +6,7 @@
 //! frame is a [`PeerHandshakeResponse`], and all later frames are [`PeerWireFrame`]s.
 //!
 //! The *dialer* is the node that opens the connection, and the *listener* accepts it. An *incarnation* is the random ID
-//! of a node's data directory. A *blob* (`Kept` in the variant names) is a file that the cluster stores for a user.
+//! of a node's data directory. A *blob* is a file that the cluster stores for a user.
 
 use std::fmt;
 use std::time::Duration;
@@ -107,7 +107,8 @@ pub enum PeerTrafficClass {
     /// Handshake only. The leader uses it to identify the node at an address before adding that node as a member.
     Admission,
     /// Requests to replicate blobs, the files *kept* for users.
-    Kept,
+    #[serde(rename = "Kept")]
+    Blob,
     /// The *pieces* (chunks) of blobs. A replication request completes only after its chunks have arrived, so the chunks
     /// must not queue behind it on the same connection.
     Pieces,
@@ -125,7 +126,7 @@ impl PeerTrafficClass {
             ) => true,
             PeerTrafficClass::Raft(RaftConnectionKind::Snapshot | RaftConnectionKind::Write)
             | PeerTrafficClass::Admission
-            | PeerTrafficClass::Kept
+            | PeerTrafficClass::Blob
             | PeerTrafficClass::Pieces => false,
         }
     }
@@ -137,7 +138,7 @@ impl fmt::Display for PeerTrafficClass {
             PeerTrafficClass::Heartbeat => "heartbeat",
             PeerTrafficClass::Control => "control",
             PeerTrafficClass::Admission => "admission",
-            PeerTrafficClass::Kept => "blob",
+            PeerTrafficClass::Blob => "blob",
             PeerTrafficClass::Pieces => "blob chunk",
             PeerTrafficClass::Raft(RaftConnectionKind::Vote) => "raft vote",
             PeerTrafficClass::Raft(RaftConnectionKind::Append) => "raft append",
@@ -247,7 +248,8 @@ pub enum HandshakeRejection {
     /// From then on, the stale node also rejects the nodes that dial it.
     // The node's address is not known here, so the suggested command has the placeholder ADDRESS.
     #[error("{}", StaleData { has: *.has, had: *.had }.recovery_message(.caller.node, "ADDRESS"))]
-    OldCopy {
+    #[serde(rename = "OldCopy")]
+    StaleData {
         /// The node with stale data. Unlike in the other variants, this may be the listener.
         caller: MemberId,
         /// Where the node's log ends now.
@@ -337,14 +339,16 @@ pub enum PeerWireFrame {
         /// The response, as JSON.
         response: OpaqueBytes,
     },
-    /// A blob request. Sent on [`PeerTrafficClass::Kept`] and [`PeerTrafficClass::Pieces`] connections.
-    Kept {
+    /// A blob request. Sent on [`PeerTrafficClass::Blob`] and [`PeerTrafficClass::Pieces`] connections.
+    #[serde(rename = "Kept")]
+    Blob {
         /// Correlation ID.
         id: u64,
         request: BlobRequest,
     },
-    /// The response to [`PeerWireFrame::Kept`].
-    KeptResponse {
+    /// The response to [`PeerWireFrame::Blob`].
+    #[serde(rename = "KeptResponse")]
+    BlobResponse {
         /// The request's correlation ID.
         id: u64,
         response: BlobResponse,

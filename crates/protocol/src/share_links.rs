@@ -10,7 +10,7 @@
 //! An image's *wrap* is the part of its header that only nodes can decrypt. It holds the image's *terms*: the owner,
 //! the initial rights and the expiry.
 //!
-//! In field names, `pictures` are images, `until` is an expiry time, and `left` counts the remaining views.
+//! In field names, `until` is an expiry time and `left` counts the remaining views.
 
 use std::collections::BTreeMap;
 
@@ -57,7 +57,8 @@ pub struct NewShareLink {
     /// The encrypted image list.
     pub list: BlobRef,
     /// Each image's blob, ID and wrap terms.
-    pub pictures: Vec<(BlobRef, ImageId, UnwrappedAccessTerms)>,
+    #[serde(rename = "pictures")]
+    pub images: Vec<(BlobRef, ImageId, UnwrappedAccessTerms)>,
     /// Number of views allowed per image.
     pub views: u64,
     /// The link's secret and intended recipient, encrypted to the owner so that all of the owner's devices can read
@@ -80,12 +81,13 @@ pub struct ShareLinkCommand {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "LinkAction")]
 pub enum ShareLinkAction {
-    /// The owner creates a link or adds images to one. When adding, `list` covers all images and `pictures` only the
+    /// The owner creates a link or adds images to one. When adding, `list` covers all images and `images` only the
     /// new ones.
     Make {
         link: NewShareLink,
         /// The per-user blob quota configured on the receiving node.
-        most_bytes: u64,
+        #[serde(rename = "most_bytes")]
+        max_bytes: u64,
     },
     /// The owner revokes the link with this number.
     Close { number: u64 },
@@ -94,10 +96,10 @@ pub enum ShareLinkAction {
     /// The owner creates or edits a link. Unlike [`Make`](Self::Make), it can also remove images, and change the expiry
     /// and the views.
     Put {
-        /// The link's new state. `pictures` lists only the images to add.
+        /// The link's new state. `images` lists only the images to add.
         link: NewShareLink,
         change: ShareLinkChange,
-        /// The per-user blob quota configured on the receiving node. `Make` calls the same value `most_bytes`.
+        /// The per-user blob quota configured on the receiving node.
         max_bytes: u64,
     },
 }
@@ -126,7 +128,7 @@ impl ShareLinkCommand {
         match &self.action {
             ShareLinkAction::Make { link, .. } | ShareLinkAction::Put { link, .. } => {
                 let mut bytes = LINK_RECORD_BYTES + link.note.len();
-                for (_, _, terms) in &link.pictures {
+                for (_, _, terms) in &link.images {
                     bytes += BYTES_PER_IMAGE + BYTES_PER_RIGHT * terms.rights.len();
                 }
                 bytes
@@ -147,7 +149,8 @@ pub struct CreateShareLinkRequest {
     pub id: UserId,
     pub until: UnixMillis,
     pub list: BlobRef,
-    pub pictures: Vec<ShareLinkImage>,
+    #[serde(rename = "pictures")]
+    pub images: Vec<ShareLinkImage>,
     pub views: u64,
     /// The owner's encrypted note, base64-encoded.
     pub note: String,
@@ -223,7 +226,8 @@ pub struct ShareLinkSummary {
     pub note: String,
     /// The view counters of each image.
     #[schema(value_type = BTreeMap<String, ViewBalance>)]
-    pub pictures: BTreeMap<ImageId, ViewBalance>,
+    #[serde(rename = "pictures")]
+    pub images: BTreeMap<ImageId, ViewBalance>,
     /// The time of the most recent view.
     pub opened: Option<UnixMillis>,
 }

@@ -31,8 +31,8 @@ pub struct ClusterIdentityResponse {
     /// Whether registration requires an invitation.
     pub needs_invitation: bool,
     /// Whether the cluster stores images for their recipients.
-    #[serde(default)]
-    pub keeps_pictures: bool,
+    #[serde(rename = "keeps_pictures", default)]
+    pub stores_images: bool,
     /// Member URLs, as `https://host:port`, for failover when this node is unreachable.
     #[serde(default)]
     pub nodes: Vec<String>,

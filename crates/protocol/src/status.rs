@@ -248,7 +248,8 @@ pub enum ResourceWarningKind {
 #[schema(as = Upgraded)]
 pub struct ClusterUpgradeResponse {
     /// The new cluster version.
-    pub level: ClusterVersion,
+    #[serde(rename = "level")]
+    pub version: ClusterVersion,
 }
 
 /// The response to a shutdown or restart command.

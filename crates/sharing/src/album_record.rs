@@ -3,7 +3,7 @@
 //!
 //! Link names are stored *folded*: in lowercase and in one Unicode normalization (`sharing/names.rs`).
 //!
-//! In an [`Album`], `pictures` are the images and `readers` are the recipients. The cluster treats a share link like a
+//! In an [`Album`], `readers` are the recipients. The cluster treats a share link like a
 //! user, so a link's ID is a [`UserId`].
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,7 +20,8 @@ use super::allowance::Allowance;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Album {
     pub name: String,
-    pub pictures: BTreeSet<ImageId>,
+    #[serde(rename = "pictures")]
+    pub images: BTreeSet<ImageId>,
     /// The recipients and their view quota per image.
     pub readers: BTreeMap<String, u64>,
     /// The album's share links, by number.
@@ -39,7 +40,8 @@ pub struct AlbumLink {
     /// The view quota per image, or `None` for unlimited views.
     pub(crate) views: Option<u64>,
     /// The images added to the link so far.
-    pub(crate) pictures: BTreeSet<ImageId>,
+    #[serde(rename = "pictures")]
+    pub(crate) images: BTreeSet<ImageId>,
 }
 
 /// A recipient's name and an image.
@@ -119,7 +121,7 @@ pub struct LinkState {
 impl AlbumRecord {
     /// Whether the album may have granted views of the image to the recipient.
     pub fn covers(&self, (recipient, image): &Access) -> bool {
-        self.album.readers.contains_key(recipient) && self.album.pictures.contains(image)
+        self.album.readers.contains_key(recipient) && self.album.images.contains(image)
     }
 
     /// Whether the album shares the image with the recipient, and neither is being removed.
@@ -138,11 +140,11 @@ impl AlbumRecord {
 
     /// Returns the images that are not being removed.
     pub fn images(&self) -> impl Iterator<Item = ImageId> {
-        self.album.pictures.difference(&self.state.removed_images).copied()
+        self.album.images.difference(&self.state.removed_images).copied()
     }
 
     pub fn has_image(&self, image: ImageId) -> bool {
-        self.album.pictures.contains(&image) && !self.state.removed_images.contains(&image)
+        self.album.images.contains(&image) && !self.state.removed_images.contains(&image)
     }
 
     /// If `image` is a link's copy of an album image, returns that album image.
@@ -157,9 +159,9 @@ impl AlbumRecord {
     pub fn finish_removals(&mut self) -> bool {
         let AlbumRecord { album, state } = self;
         let has_removals = !state.removed_images.is_empty() || !state.removed_recipients.is_empty();
-        album.pictures.retain(|image| !state.removed_images.contains(image));
+        album.images.retain(|image| !state.removed_images.contains(image));
         album.readers.retain(|recipient, _| !state.removed_recipients.contains(recipient));
-        state.names.retain(|image, _| album.pictures.contains(image));
+        state.names.retain(|image, _| album.images.contains(image));
         state.former_images.append(&mut state.removed_images);
         state.former_recipients.append(&mut state.removed_recipients);
         has_removals
@@ -168,7 +170,7 @@ impl AlbumRecord {
     /// Lists a committed link in [`Album::links`].
     pub fn list_link(&mut self, number: u64, id: UserId) {
         if let Some(LinkState { views, copies, .. }) = self.state.links.get(&id) {
-            self.album.links.insert(number, AlbumLink { views: *views, pictures: copies.keys().copied().collect() });
+            self.album.links.insert(number, AlbumLink { views: *views, images: copies.keys().copied().collect() });
         }
     }
 }

@@ -243,7 +243,7 @@ mod tests {
         let identity = new_identity(&directory);
         let alice = AlbumStore(&identity);
         let mut album = Album::default();
-        album.links.extend([7, 8].map(|number| (number, AlbumLink { views: None, pictures: Default::default() })));
+        album.links.extend([7, 8].map(|number| (number, AlbumLink { views: None, images: Default::default() })));
         let claim = |(number, id): (u64, u8)| alice.claim_link_for_album(&album, number, UserId([id; 32])).unwrap();
         assert_eq!([(7, 1), (7, 2), (8, 2), (7, 1), (9, 3)].map(claim), [true, false, true, true, false]);
     }

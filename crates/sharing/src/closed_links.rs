@@ -17,7 +17,7 @@ pub async fn closed_links(owner: &UserSession, holders: &[UserId]) -> Result<Clo
     let mut candidates: BTreeSet<UserId> = holders.iter().copied().collect();
     candidates.remove(&owner.identity.user());
     // Share links exist only in a cluster that stores images.
-    if candidates.is_empty() || !owner.about.keeps_pictures {
+    if candidates.is_empty() || !owner.about.stores_images {
         return Ok(closed);
     }
     for link in owner.cluster.list_share_links(owner.signer()).await?.links {

@@ -1,8 +1,7 @@
 //! The client side of the inbox: view requests and image offers. The image name in an item is sealed so that only its
 //! recipient can read it.
 //!
-//! To *seal* is to encrypt. The protocol uses older names: a `letter` is an inbox item, a `picture` is an image, `kept`
-//! refers to an image that the cluster stores as a blob, and the `SecondKey` is the key of that blob.
+//! To *seal* is to encrypt. The `SecondKey` is the key of the blob in which the cluster stores an image.
 
 use std::collections::BTreeSet;
 
@@ -24,10 +23,11 @@ use super::{PreviewMetadata, SharingError, UserSession};
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct DecryptedInboxItem {
     /// The item as the cluster reports it.
-    #[serde(flatten)]
-    pub letter: InboxItem,
+    #[serde(rename = "letter", flatten)]
+    pub item: InboxItem,
     /// The image name, or `None` if it was sealed to another user or to keys that have since been replaced.
-    pub picture: Option<String>,
+    #[serde(rename = "picture")]
+    pub image_name: Option<String>,
 }
 
 /// A sealed image stored in the cluster as a blob, and the blob's key.
@@ -67,7 +67,7 @@ impl UserSession {
         file: &SealedImageFile,
         metadata: &PreviewMetadata,
     ) -> Result<Option<UploadedBlob>, SharingError> {
-        let cluster_stores_blobs = self.about.keeps_pictures;
+        let cluster_stores_blobs = self.about.stores_images;
         if !cluster_stores_blobs {
             return Ok(None);
         }
@@ -127,7 +127,7 @@ impl UserSession {
             to: recipient,
             bytes: file.bytes.len() as u64,
             hash: file_hash(file),
-            kept: offer_blob,
+            blob: offer_blob,
         };
         self.send_inbox_request(&request).await
     }
@@ -166,12 +166,12 @@ impl UserSession {
     fn decrypt_item(&self, item: InboxItem) -> DecryptedInboxItem {
         let name_in_catalog = || Some(self.identity.catalog_entry(item.image).ok()??.name);
         let image_name = self.decrypt_name(&item).or_else(name_in_catalog);
-        DecryptedInboxItem { letter: item, picture: image_name }
+        DecryptedInboxItem { item, image_name }
     }
 
     fn decrypt_name(&self, item: &InboxItem) -> Option<String> {
         let context =
-            HpkeBinding::Letter { cluster: self.about.cluster_id, image: item.image, user: self.signer().user };
+            HpkeBinding::Inbox { cluster: self.about.cluster_id, image: item.image, user: self.signer().user };
         let sealed = BASE64_STANDARD.decode(&item.name).ok()?;
         let plaintext = self.identity.secrets().find_map(|secret| open(&sealed, secret, &context))?;
         let name = String::from_utf8(plaintext).ok()?;

@@ -25,7 +25,7 @@ pub struct ViewLeaseReceipt {
     /// When the lease expires.
     pub until: UnixMillis,
     /// The cluster's response.
-    pub answer: ImageRightsActionResponse,
+    pub response: ImageRightsActionResponse,
 }
 
 impl UserSession {
@@ -85,7 +85,7 @@ impl UserSession {
         let until = response.until.unwrap_or_else(|| UnixMillis(unix_millis().saturating_add(duration_ms)));
         let lease = OfflineViewLease { id: journal_entry.id, views, left: views, until, returning: None };
         store.add(file.image, view_key, lease)?;
-        Ok((ViewLeaseReceipt { until, answer: response }, journal_entry))
+        Ok((ViewLeaseReceipt { until, response }, journal_entry))
     }
 
     /// Returns leased views to the cluster and reports how many were returned. A pending return is resumed instead,
@@ -229,11 +229,11 @@ impl<'a> LeaseBatch<'a> {
             // The earlier run may have stopped between recording the lease and closing its journal entry.
             RequestJournalEntry::close_if_pending(&self.session.identity, file.image, earlier.action, earlier.id)?;
             if self.is_still_valid(&file, earlier)? {
-                return Ok(ViewLeaseReceipt { until: earlier.until, answer: earlier.response.clone() });
+                return Ok(ViewLeaseReceipt { until: earlier.until, response: earlier.response.clone() });
             }
         }
         let (receipt, journal_entry) = self.obtain_unexpired_lease(&file).await?;
-        let response = ImageRightsActionResponse { key: None, ..receipt.answer };
+        let response = ImageRightsActionResponse { key: None, ..receipt.response };
         let recorded =
             RecordedLease { id: journal_entry.id, action: journal_entry.action, until: receipt.until, response };
         self.progress.append_durably(&image_key, &recorded)?;

@@ -7,7 +7,7 @@
 //! One write can add and remove images, and change the link's expiry.
 //!
 //! The ledger counts a link's views as it does a user's, so a link's ID is a `UserId`. Unlimited views are stored as
-//! `MAX_VIEWS`. The protocol calls a link's images its `pictures`.
+//! `MAX_VIEWS`.
 //!
 //! The *catalog* is the owner's local list of their images. A *retired* catalog record is hidden from commands, but
 //! still allows its image to be revoked.
@@ -104,7 +104,7 @@ impl UserSession {
 
     /// Starts a new share link, which needs at least one image.
     pub async fn new_share_link(&self, options: &ShareLinkOptions) -> Result<ShareLinkEditor<'_>, SharingError> {
-        if !self.about.keeps_pictures {
+        if !self.about.stores_images {
             return Err(SharingError::KeepsNone);
         }
         self.check_link_expiry(options.until)?;
@@ -144,7 +144,7 @@ impl UserSession {
         // The link may have been edited since the caller fetched it, so take its current expiry and views.
         let current = listing.links.into_iter().find(|current| current.id == link.id);
         let current = current.ok_or(SharingError::NoList { number: link.number })?;
-        let link = DecryptedShareLink { until: current.until, rights: current.pictures, ..link.clone() };
+        let link = DecryptedShareLink { until: current.until, rights: current.images, ..link.clone() };
 
         let manifest_hash = *listing.lists.get(&link.number).ok_or(SharingError::NoList { number: link.number })?;
         let published_manifest =
@@ -421,7 +421,7 @@ impl ShareLinkEditor<'_> {
             id: self.id(),
             until: self.until,
             list: manifest_blob,
-            pictures: added,
+            images: added,
             views: self.views.unwrap_or(MAX_VIEWS),
             note: session.seal_note(&self.secret, &manifest)?,
         };

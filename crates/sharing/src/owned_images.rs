@@ -61,7 +61,7 @@ impl UserSession {
         // rights like a user, so its ID is a `UserId`.
         let catalog_links = catalog.iter().filter_map(|entry| entry.link.as_ref());
         let mut closed_links: BTreeSet<UserId> = catalog_links.map(|(id, _name)| *id).collect();
-        let supports_links = self.about.keeps_pictures;
+        let supports_links = self.about.stores_images;
         if closed_links.is_empty() || !supports_links {
             return Ok(());
         }

@@ -47,7 +47,8 @@ pub struct DecryptedShareLink {
     /// The recipient name, or `None` if the note was sealed to keys that are not on this machine.
     pub name: Option<String>,
     /// A human-readable summary of the images.
-    pub pictures: String,
+    #[serde(rename = "pictures")]
+    pub images: String,
     /// The full URL, including the secret.
     pub url: Option<String>,
     pub until: UnixMillis,
@@ -162,7 +163,7 @@ impl UserSession {
 
     /// Returns the user's active share links. A cluster that does not store images has none.
     pub(crate) async fn share_links_if_supported(&self) -> Result<Vec<DecryptedShareLink>, SharingError> {
-        if self.about.keeps_pictures { self.share_links().await } else { Ok(Vec::new()) }
+        if self.about.stores_images { self.share_links().await } else { Ok(Vec::new()) }
     }
 
     /// Returns the user's active share links, oldest first.
@@ -170,13 +171,13 @@ impl UserSession {
         let response = self.cluster.list_share_links(self.signer()).await?;
         let mut links = Vec::new();
         for link in response.links {
-            let views_by_image = link.pictures;
+            let views_by_image = link.images;
             let fallback_description = pluralize(views_by_image.len() as u64, "image", "images");
             // Start with what is known without the note.
             let mut decrypted = DecryptedShareLink {
                 number: link.number,
                 name: None,
-                pictures: fallback_description,
+                images: fallback_description,
                 url: None,
                 until: link.until,
                 rights: views_by_image,
@@ -186,7 +187,7 @@ impl UserSession {
             if let Some(note) = self.open_note(&link.note) {
                 decrypted.url = Some(format!("{}#{}", response.address, note.secret));
                 decrypted.name = Some(note.name);
-                decrypted.pictures = note.description;
+                decrypted.images = note.description;
             }
             links.push(decrypted);
         }

@@ -83,7 +83,7 @@ impl OpenedImage {
 /// The result of opening an image and saving it.
 pub struct SavedImageView {
     /// Where the image was written.
-    pub place: OutputDestination,
+    pub destination: OutputDestination,
     /// The image size in bytes.
     pub bytes: usize,
     /// The recipient's view counters, or `None` for the owner, whose views are not counted.
@@ -194,7 +194,7 @@ impl UserSession {
         };
         let written = output.write(writer, &opened.original, &opened.released, &file.bytes);
         let destination = written.map_err(SharingError::NotKept)?;
-        let viewed = SavedImageView { place: destination, bytes: opened.original.len(), right: opened.right };
+        let viewed = SavedImageView { destination, bytes: opened.original.len(), right: opened.right };
         opened.close()?;
         Ok(viewed)
     }

@@ -40,7 +40,11 @@ impl Viewer {
         match self {
             Viewer::Online(session) => {
                 let saved = session.view(prepared).await?;
-                Ok(ViewedImage { output: saved.place, bytes: saved.bytes, left: ViewsLeft::InCluster(saved.right) })
+                Ok(ViewedImage {
+                    output: saved.destination,
+                    bytes: saved.bytes,
+                    left: ViewsLeft::InCluster(saved.right),
+                })
             }
             Viewer::Offline(identity) => {
                 let PreparedImageView { output, file, writer } = prepared;

@@ -104,7 +104,7 @@ pub fn build_options(id: NodeId, inputs: &ArgsWithEnv) -> Result<NodeOptions, No
         id,
         config,
         first_start: bootstrap_mode(arguments, joined.as_ref()),
-        place: advertised,
+        addresses: advertised,
         home: arguments.home.home.clone(),
         secrets_from,
         seed: arguments.seed.unwrap_or_else(image_cloud_base::time::unix_millis),

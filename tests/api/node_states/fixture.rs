@@ -180,7 +180,7 @@ impl TestNode {
         self.start_stopping().await;
         let (from, to) = wait_for("the refused transfer is recorded", async || {
             self.cluster.events(self.id).await.into_iter().find_map(|event| match event.what {
-                NodeEventKind::HandOverRefused { coordinator, to, .. } => Some((coordinator.node, to)),
+                NodeEventKind::TransferRefused { coordinator, to, .. } => Some((coordinator.node, to)),
                 _ => None,
             })
         })

@@ -59,14 +59,14 @@ async fn check_recipients_and_inbox_pages(cluster: &TestCluster, [alice, bob, ca
     let sealed = alice.seal(&url, &test_png(1), &format!("&to=bob=4,{}=7", carol.user)).await.unwrap();
     let header = BASE64_STANDARD.encode(read_header(&sealed));
     for to in [bob.user, carol.user] {
-        let offer = InboxRequest::Offer { header: header.clone(), to, bytes: 100, hash: FileHash([1; 32]), kept: None };
+        let offer = InboxRequest::Offer { header: header.clone(), to, bytes: 100, hash: FileHash([1; 32]), blob: None };
         let _: InboxResponse = alice.post_with_retries(cluster, INBOX, &offer, unique_request_id()).await.unwrap();
     }
     bob.view(cluster, &sealed).await.unwrap();
     for (query, number, views_left, more) in [("limit=1", 1, 3, true), ("after=1&limit=5", 2, 7, false)] {
         let request = alice.sign_request("GET", &format!("{INBOX}?{query}"), Vec::new(), unique_request_id());
         let page: InboxPage = alice.send(&url, &request).await.unwrap();
-        let items: Vec<_> = page.letters.iter().map(|item| (item.number, item.left)).collect();
+        let items: Vec<_> = page.items.iter().map(|item| (item.number, item.left)).collect();
         assert_eq!((items, page.more), (vec![(number, Some(views_left))], more), "{query}");
     }
 }

@@ -87,9 +87,9 @@ async fn assert_recipients_get_requested_preview(fixture: &SharingFixture) {
 
 /// Returns the thumbnail of the latest offer to `recipient`.
 async fn latest_preview(recipient: &UserSession) -> Option<String> {
-    let offer = recipient.inbox().await.unwrap().pop().unwrap().letter;
-    let InboxItemKind::Offer { bytes, .. } = offer.matter else { panic!("the latest item is not an offer") };
-    let stored_copy = offer.kept.unwrap();
+    let offer = recipient.inbox().await.unwrap().pop().unwrap().item;
+    let InboxItemKind::Offer { bytes, .. } = offer.kind else { panic!("the latest item is not an offer") };
+    let stored_copy = offer.blob.unwrap();
     let metadata = recipient.fetch_preview_metadata(offer.number, offer.image, bytes, &stored_copy).await.unwrap();
     metadata?.preview
 }

@@ -82,10 +82,10 @@ pub async fn stalled_replication(cluster: &TestCluster) {
         cluster.assert_replicas_converge(&NODES).await;
 
         let is_recorded = cluster.events(id).await.iter().any(|event| {
-            let NodeEventKind::HandedOver { coordinator, to, cause, took_micros } = event.what else { return false };
+            let NodeEventKind::Transferred { coordinator, to, cause, took_micros } = event.what else { return false };
             let possible_durations = MIN_TRANSFER_TIME..now().since(started_at);
             let has_right_unit = possible_durations.contains(&Duration::from_micros(took_micros));
-            coordinator == first && to == second.node && cause == ElectionCause::HandOver && has_right_unit
+            coordinator == first && to == second.node && cause == ElectionCause::Transfer && has_right_unit
         });
         let peers = cluster.wait_for_status(id).await.peers;
         let is_explained = peers.into_iter().filter_map(|peer| peer.problem).any(|problem| problem.contains("MTU"));

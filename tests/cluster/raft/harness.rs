@@ -365,7 +365,7 @@ impl RaftTestCluster {
             let own_status = peer_pool.membership_status();
             let settings = PeerListenerConfig {
                 me: member,
-                place: addresses,
+                addresses,
                 nodes,
                 membership,
                 own_status,

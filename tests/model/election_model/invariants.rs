@@ -305,7 +305,7 @@ impl ElectionHistory {
             }
             ElectionEffect::CampaignRefused { .. } => self.was_rejected[node_index] = true,
             ElectionEffect::SpeakAgain => self.record_goal(ModelCoverageGoal::HeartbeatsResumed),
-            ElectionEffect::HandOver { to, .. } => {
+            ElectionEffect::Transfer { to, .. } => {
                 self.require(ElectionInvariant::TransferTargetIsCaughtUp, raft.has_all_committed(index_of(to.node)));
             }
             ElectionEffect::Campaign { campaign, term, vacancy, .. } => {

@@ -338,10 +338,10 @@ fn every_rule_mutation_is_detected() {
             dead_mutant(ElectionRule::ThisLeadership),
         ),
         (
-            ElectionRule::HandOverToCaughtUp,
+            ElectionRule::TransferToCaughtUp,
             ElectionInvariant::TransferTargetIsCaughtUp,
             ModelCheckScenario {
-                disabled_rule: Some(ElectionRule::HandOverToCaughtUp),
+                disabled_rule: Some(ElectionRule::TransferToCaughtUp),
                 logs: [6, 5, 6],
                 goals: &[],
                 ..coordinator_overloaded("mutant")

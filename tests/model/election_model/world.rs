@@ -234,9 +234,9 @@ impl ModelCheckScenario {
             dead_man: Duration::from_secs(3600),
             // Let the winner keep leadership. The final step of an election is tested separately.
             catch_up: Duration::ZERO,
-            hand_over: steps(1),
-            hand_over_hold: Duration::ZERO,
-            hand_over_cool_down: if self.transfers > 0 { Duration::ZERO } else { Duration::from_micros(u64::MAX) },
+            transfer_timeout: steps(1),
+            transfer_hold: Duration::ZERO,
+            transfer_cooldown: if self.transfers > 0 { Duration::ZERO } else { Duration::from_micros(u64::MAX) },
             broken: self.disabled_rule.into_iter().collect(),
             ..ElectionSettings::new(member(node_index), members().map(|member| member.node).to_vec())
         }
@@ -338,7 +338,7 @@ impl ElectionModelState {
                 }
                 ElectionEffect::FallSilent => self.is_muted[node_index] = true,
                 ElectionEffect::SpeakAgain => self.is_muted[node_index] = false,
-                ElectionEffect::HandOver { to, term, .. } => {
+                ElectionEffect::Transfer { to, term, .. } => {
                     self.pending_transfers[node_index] = Some((index_of(to.node), term));
                 }
                 _ => {}
@@ -404,7 +404,7 @@ impl ElectionModelState {
                 self.feed(to, ElectionInput::CampaignRefused { term, why: String::new() });
             }
             InFlightModelMessage::TransferRejected { to, term } => {
-                self.feed(to, ElectionInput::HandOverRefused { term, why: String::new() });
+                self.feed(to, ElectionInput::TransferRefused { term, why: String::new() });
             }
         }
     }

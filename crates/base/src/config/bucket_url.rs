@@ -58,7 +58,7 @@ mod tests {
 
     #[test]
     fn a_url_is_never_taken_for_a_directory() {
-        let config = |kept: &str| ClusterConfig { kept: Some(kept.into()), ..ClusterConfig::default() };
+        let config = |kept: &str| ClusterConfig { blob_root: Some(kept.into()), ..ClusterConfig::default() };
         for (kept, prefix) in [("s3://photos", ""), ("s3://photos/", ""), ("s3://photos/a/b.c/", "a/b.c/")] {
             let url = config(kept).blob_bucket().unwrap().unwrap();
             assert_eq!((&*url.bucket, &*url.prefix, &*url.to_string()), ("photos", prefix, kept.trim_end_matches('/')));

@@ -73,7 +73,7 @@ impl ClusterConfig {
         let paths = [
             Some(&mut printable.data),
             printable.secrets.as_mut(),
-            printable.kept.as_mut(),
+            printable.blob_root.as_mut(),
             printable.jobs.cover.as_mut(),
         ];
         for path in paths.into_iter().flatten() {

@@ -64,7 +64,8 @@ pub struct ClusterConfig {
     pub secrets: Option<PathBuf>,
     /// Parent of the blob directory (`kept/`), which holds the stored images, or `s3://BUCKET/PREFIX`. Defaults to
     /// `data`.
-    pub kept: Option<PathBuf>,
+    #[serde(rename = "kept")]
+    pub blob_root: Option<PathBuf>,
     pub nodes: Vec<ConfiguredNode>,
     pub http: HttpConfig,
     pub election: ElectionConfig,
@@ -87,7 +88,7 @@ impl Default for ClusterConfig {
         ClusterConfig {
             data: PathBuf::from("data"),
             secrets: None,
-            kept: None,
+            blob_root: None,
             nodes: (1..=3).map(ConfiguredNode::localhost).collect(),
             http: HttpConfig::default(),
             election: ElectionConfig::default(),
@@ -173,7 +174,7 @@ impl ClusterConfig {
         let mut config = parse_config_file(path)?;
         config.data = expand_tilde(config.data);
         config.secrets = config.secrets.map(expand_tilde);
-        config.kept = config.kept.map(expand_tilde);
+        config.blob_root = config.blob_root.map(expand_tilde);
         config.jobs.cover = config.jobs.cover.map(expand_tilde);
         config.validate()?;
         Ok(config)
@@ -217,7 +218,7 @@ impl ClusterConfig {
     /// # Errors
     /// Fails if the URL is invalid.
     pub fn blob_bucket(&self) -> Result<Option<BucketUrl>, ConfigError> {
-        let Some(location) = self.kept.as_deref().and_then(Path::to_str) else { return Ok(None) };
+        let Some(location) = self.blob_root.as_deref().and_then(Path::to_str) else { return Ok(None) };
         // A single letter, as in `C://photos`, is a Windows drive and not a scheme.
         let has_scheme = location.find("://").is_some_and(|scheme_length| scheme_length > 1);
         // A mistyped `s3:/bucket` counts as a URL too, so that it is rejected instead of being used as a directory.
@@ -233,7 +234,7 @@ impl ClusterConfig {
     /// directory, and the nodes only read from it.
     pub fn blob_directory(&self) -> PathBuf {
         let is_local = matches!(self.blob_bucket(), Ok(None));
-        let parent = match &self.kept {
+        let parent = match &self.blob_root {
             Some(directory) if is_local => directory,
             _ => &self.data,
         };

@@ -42,15 +42,19 @@ pub struct ElectionConfig {
     /// load.
     pub prefer: Vec<NodeId>,
     /// Minimum load difference that triggers a leadership transfer from a live coordinator, in jobs per worker.
-    pub hand_over_margin: f64,
+    #[serde(rename = "hand_over_margin")]
+    pub transfer_margin: f64,
     /// Load attributed to the coordinator role, in jobs per worker. It moves with the role, so it is subtracted from
     /// the current coordinator's load before the comparison.
-    pub hand_over_cost: f64,
+    #[serde(rename = "hand_over_cost")]
+    pub transfer_cost: f64,
     /// How long another node must remain continuously less loaded before a leadership transfer, in seconds. For a
     /// preferred node, how long it must have been ready.
-    pub hand_over_hold_s: f64,
+    #[serde(rename = "hand_over_hold_s")]
+    pub transfer_hold_s: f64,
     /// Minimum coordinator tenure after an election or leadership transfer, in seconds.
-    pub hand_over_cooldown_s: f64,
+    #[serde(rename = "hand_over_cooldown_s")]
+    pub transfer_cooldown_s: f64,
     /// Disk stall timeout: the coordinator transfers leadership if its disk is busy this long without completing an
     /// fsync, in milliseconds.
     pub disk_stall_ms: u64,
@@ -71,10 +75,10 @@ impl Default for ElectionConfig {
             back_off_ms: 20,
             dead_man_ms: 3000,
             prefer: Vec::new(),
-            hand_over_margin: 1.0,
-            hand_over_cost: 0.25,
-            hand_over_hold_s: 30.0,
-            hand_over_cooldown_s: 60.0,
+            transfer_margin: 1.0,
+            transfer_cost: 0.25,
+            transfer_hold_s: 30.0,
+            transfer_cooldown_s: 60.0,
             disk_stall_ms: 500,
         }
     }
@@ -175,14 +179,15 @@ impl Default for FailureConfig {
 #[serde(default, deny_unknown_fields)]
 pub struct RecoveryConfig {
     /// Timeout for a `StateSync` response before trying the next peer, in milliseconds.
-    pub answer_limit_ms: u64,
+    #[serde(rename = "answer_limit_ms")]
+    pub response_timeout_ms: u64,
     /// Time after which a recovering node accepts jobs without being in sync, in milliseconds.
     pub jobs_only_after_ms: u64,
 }
 
 impl Default for RecoveryConfig {
     fn default() -> Self {
-        RecoveryConfig { answer_limit_ms: 1_000, jobs_only_after_ms: 2000 }
+        RecoveryConfig { response_timeout_ms: 1_000, jobs_only_after_ms: 2000 }
     }
 }
 
@@ -230,9 +235,11 @@ pub struct LimitsConfig {
     /// Maximum value size in the key-value store, in KiB.
     pub value_kib: u32,
     /// Blob storage quota per user, in MiB. 0 disables blob storage.
-    pub kept_user_mib: u64,
+    #[serde(rename = "kept_user_mib")]
+    pub user_storage_mib: u64,
     /// Free disk space that blob storage must leave for the log, in MiB.
-    pub kept_free_mib: u64,
+    #[serde(rename = "kept_free_mib")]
+    pub reserved_disk_mib: u64,
     /// Maximum writes queued at the leader for the next log entry. Further writes are rejected with `Overloaded`. 0
     /// means [`Self::WAITING_WRITES_PER_CORE`] per core.
     pub waiting_writes: u32,
@@ -256,8 +263,8 @@ impl Default for LimitsConfig {
             transfer_memory_mib: 512,
             key_bytes: DEFAULT_MAX_KEY_BYTES as u32,
             value_kib: (DEFAULT_MAX_VALUE_BYTES >> 10) as u32,
-            kept_user_mib: 4096,
-            kept_free_mib: 2048,
+            user_storage_mib: 4096,
+            reserved_disk_mib: 2048,
             waiting_writes: 0,
         }
     }

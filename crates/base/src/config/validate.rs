@@ -71,11 +71,11 @@ impl ClusterConfig {
 
 /// Rejects paths that can only be typing errors.
 fn check_paths(config: &ClusterConfig) -> Result<(), ConfigError> {
-    let ClusterConfig { data, secrets, kept, jobs, .. } = config;
+    let ClusterConfig { data, secrets, blob_root, jobs, .. } = config;
     let paths = [
         ("data", Some(data)),
         ("secrets", secrets.as_ref()),
-        ("kept", kept.as_ref()),
+        ("kept", blob_root.as_ref()),
         ("jobs.cover", jobs.cover.as_ref()),
     ];
     for (key, path) in paths {
@@ -180,7 +180,7 @@ fn check_milliseconds(config: &ClusterConfig) -> Result<(), ConfigError> {
     // An fsync can take 50 ms on a healthy disk.
     check_range("election.disk_stall_ms", election.disk_stall_ms, 50..=MAX_MS)?;
     check_range("jobs.simulated_delay_ms", jobs.simulated_delay_ms, 0..=MAX_MS)?;
-    check_range("recovery.answer_limit_ms", recovery.answer_limit_ms, 1..=MAX_MS)?;
+    check_range("recovery.answer_limit_ms", recovery.response_timeout_ms, 1..=MAX_MS)?;
     check_range("recovery.jobs_only_after_ms", recovery.jobs_only_after_ms, 1..=MAX_MS)
 }
 
@@ -238,11 +238,11 @@ fn check_preferred(election: &ElectionConfig, nodes: &[ConfiguredNode]) -> Resul
 
 /// Checks the leadership transfer settings.
 fn check_leadership_transfer(election: &ElectionConfig) -> Result<(), ConfigError> {
-    check_range("election.hand_over_margin", election.hand_over_margin, 0.0..=MAX_LOAD)?;
-    check_range("election.hand_over_cost", election.hand_over_cost, 0.0..=MAX_LOAD)?;
-    check_range("election.hand_over_hold_s", election.hand_over_hold_s, 0.0..=MAX_SECONDS)?;
-    check_range("election.hand_over_cooldown_s", election.hand_over_cooldown_s, 0.0..=MAX_SECONDS)?;
-    if election.hand_over_margin == 0.0 {
+    check_range("election.hand_over_margin", election.transfer_margin, 0.0..=MAX_LOAD)?;
+    check_range("election.hand_over_cost", election.transfer_cost, 0.0..=MAX_LOAD)?;
+    check_range("election.hand_over_hold_s", election.transfer_hold_s, 0.0..=MAX_SECONDS)?;
+    check_range("election.hand_over_cooldown_s", election.transfer_cooldown_s, 0.0..=MAX_SECONDS)?;
+    if election.transfer_margin == 0.0 {
         return invalid(
             "election.hand_over_margin is 0, so every load change would trigger a leadership transfer; hint: use \
              0.01 or more",
@@ -287,8 +287,8 @@ fn check_sizes(config: &ClusterConfig) -> Result<(), ConfigError> {
     check_range("limits.ledger_mib", limits.ledger_mib, 1..=MAX_LEDGER_MIB)?;
     check_range("limits.decode_memory_mib", limits.decode_memory_mib, 1..=MAX_MIB)?;
     check_range("limits.transfer_memory_mib", limits.transfer_memory_mib, 1..=MAX_MIB)?;
-    check_range("limits.kept_user_mib", limits.kept_user_mib, 0..=MAX_MIB)?;
-    check_range("limits.kept_free_mib", limits.kept_free_mib, 0..=MAX_DISK_RESERVE_MIB)?;
+    check_range("limits.kept_user_mib", limits.user_storage_mib, 0..=MAX_MIB)?;
+    check_range("limits.kept_free_mib", limits.reserved_disk_mib, 0..=MAX_DISK_RESERVE_MIB)?;
     check_range("limits.megapixels", limits.megapixels, 1..=1_000_000)?;
     check_range("limits.side", limits.side, 1..=1_000_000)?;
     check_range("limits.key_bytes", limits.key_bytes, 1..=MAX_KEY_BYTES as u32)?;

@@ -45,7 +45,7 @@ pub enum HpkeBinding {
         user: UserId,
     },
     /// The image name in an inbox item: one user's request or offer to another.
-    Letter {
+    Inbox {
         cluster: ClusterId,
         image: ImageId,
         /// The inbox item's recipient.
@@ -71,7 +71,7 @@ impl HpkeBinding {
             HpkeBinding::Release { .. } => b"image-cloud release v1",
             HpkeBinding::LocalSeal { .. } => b"image-cloud local seal v1",
             HpkeBinding::Lease { .. } => b"image-cloud lease v1",
-            HpkeBinding::Letter { .. } => b"image-cloud letter v1",
+            HpkeBinding::Inbox { .. } => b"image-cloud letter v1",
             HpkeBinding::SecondKey { .. } => b"image-cloud second key v1",
             HpkeBinding::LinkNote { .. } => b"image-cloud link note v1",
             HpkeBinding::OwnerRecord { .. } => b"image-cloud owner record v1",
@@ -86,7 +86,7 @@ impl HpkeBinding {
             }
             HpkeBinding::LocalSeal { cluster, user, id } => [&cluster.0[..], &user.0, &id.0].concat(),
             HpkeBinding::Lease { cluster, image, user }
-            | HpkeBinding::Letter { cluster, image, user }
+            | HpkeBinding::Inbox { cluster, image, user }
             | HpkeBinding::SecondKey { cluster, image, user } => [&cluster.0[..], &image.0, &user.0].concat(),
         }
     }

@@ -42,7 +42,7 @@ pub(super) fn fail_if_closed<T>(
 ) -> BoxFuture<'static, Result<T, ConnectError>> {
     let destination = DESTINATION.try_with(|destination| *destination).ok().flatten();
     let Some(address) = destination else { return attempt.boxed() };
-    let refusal = async move {
+    let rejection = async move {
         net::wait_until_unbound(address).await;
         // No socket is bound to the port, but the kernel may forward it elsewhere. In that case, `attempt` may have
         // connected already and be in its TLS handshake. So open a second connection, and fail only if that is refused.
@@ -56,7 +56,7 @@ pub(super) fn fail_if_closed<T>(
         tokio::select! {
             biased;
             result = attempt => result,
-            error = refusal => Err(error.into()),
+            error = rejection => Err(error.into()),
         }
     }
     .boxed()

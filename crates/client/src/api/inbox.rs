@@ -1,4 +1,4 @@
-//! Inbox API. An inbox item is a request for views or an offer of an image. The protocol calls the items "letters".
+//! Inbox API. An inbox item is a request for views or an offer of an image.
 
 use image_cloud_protocol::id::RequestId;
 use image_cloud_protocol::inbox::{InboxItem, InboxPage, InboxRequest, InboxResponse, MAX_INBOX_PAGE_SIZE, route};
@@ -41,8 +41,8 @@ impl Cluster {
         loop {
             let after = items.last().map_or(0, |last| last.number);
             let page = self.inbox_page(signer, after, MAX_INBOX_PAGE_SIZE).await?;
-            let is_last = !page.more || page.letters.is_empty();
-            items.extend(page.letters);
+            let is_last = !page.more || page.items.is_empty();
+            items.extend(page.items);
             if is_last {
                 return Ok(items);
             }
@@ -55,7 +55,7 @@ impl Cluster {
         let limit = 1;
         let page = self.inbox_page(signer, after, limit).await?;
         // If the item does not exist, the page may start with a later one.
-        let first_item = page.letters.into_iter().next();
+        let first_item = page.items.into_iter().next();
         Ok(first_item.filter(|item| item.number == number))
     }
 

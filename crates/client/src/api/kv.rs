@@ -97,7 +97,7 @@ impl Cluster {
         let request_id = None;
         let kind = if has_writes { CallKind::StoreWrite { guard: &guard, id: request_id } } else { CallKind::Read };
         let response: KvBulkResponse = self.post_to_leader(kind, route::BULK, request_id, body).await?;
-        Ok(response.answers)
+        Ok(response.results)
     }
 
     /// Posts a JSON body to the leader and decodes the response.

@@ -62,12 +62,12 @@ async fn inbox_spans_pages_and_a_later_item_does_not_replace_an_absent_one() {
         image: ImageId([2; 32]),
         at: UnixMillis(0),
         until: UnixMillis(0),
-        matter: InboxItemKind::Request { views: 1 },
+        kind: InboxItemKind::Request { views: 1 },
         state: InboxItemState::Open,
         name: String::new(),
         left: None,
         presence: None,
-        kept: None,
+        blob: None,
     });
     let cluster = serve_pages("letters", &items, "5".into()).await;
     assert_eq!(cluster.list_inbox(&signer()).await.unwrap(), items);

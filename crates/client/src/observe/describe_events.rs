@@ -65,7 +65,7 @@ pub(crate) fn describe_cause(cause: ElectionCause, previous: &str) -> String {
         ElectionCause::ConnectionRefused => format!("{previous} exited"),
         ElectionCause::Silence => format!("{previous} stopped responding"),
         ElectionCause::RaftSilence => format!("{previous} stopped sending Raft heartbeats"),
-        ElectionCause::HandOver => format!("{previous} transferred leadership"),
+        ElectionCause::Transfer => format!("{previous} transferred leadership"),
         ElectionCause::LessLoaded => format!("{previous} transferred leadership to a much less loaded node"),
         ElectionCause::Preferred => format!("{previous} transferred leadership to a preferred node"),
         ElectionCause::PlannedStop => format!("{previous} was shut down"),
@@ -102,14 +102,14 @@ pub fn describe_event(event: &NodeEvent) -> Option<String> {
             Some(format!("Node {node}: {}.", network_faults::format_faults(&faults_to_higher_ids)))
         }
         NodeEventKind::CampaignRefused { .. }
-        | NodeEventKind::HandOverRefused { .. }
+        | NodeEventKind::TransferRefused { .. }
         | NodeEventKind::MembersChanged { .. }
         | NodeEventKind::Administered { .. }
         | NodeEventKind::TokenRefused { .. }
         | NodeEventKind::Alarm { .. } => Some(format!("Node {node}: {}.", event.what)),
         NodeEventKind::Suspected { .. }
         | NodeEventKind::CoordinatorKnown { .. }
-        | NodeEventKind::HandedOver { .. }
+        | NodeEventKind::Transferred { .. }
         | NodeEventKind::PeerSilent { .. }
         | NodeEventKind::PeerBack { .. }
         | NodeEventKind::Recovered { .. } => None,
@@ -153,7 +153,7 @@ mod tests {
             votes: vec![NodeId(1), NodeId(3)],
             voters: 3,
             took_micros: 144_270,
-            handed_over_to: None,
+            transferred_to: None,
         }
     }
 

@@ -45,7 +45,8 @@ pub struct NodeOverview {
     /// The address that was queried.
     pub address: Option<String>,
     /// Whether the node is reachable at that address.
-    pub answers: bool,
+    #[serde(rename = "answers")]
+    pub is_reachable: bool,
     /// The node's reported state or, if it is unreachable, the last state seen by a peer.
     pub state: Option<NodeState>,
     /// The load, from the same source as the state.
@@ -391,7 +392,7 @@ impl NodeOverview {
             Ok(status) => NodeOverview {
                 node: Some(status.node),
                 address,
-                answers: true,
+                is_reachable: true,
                 state: Some(status.state),
                 load: Some(status.load),
                 last_seen_ms: None,
@@ -414,7 +415,7 @@ impl NodeOverview {
         NodeOverview {
             node,
             address,
-            answers: false,
+            is_reachable: false,
             state: latest.map(|peer| peer.state),
             load: latest.map(|peer| peer.load),
             last_seen_ms: latest.and_then(|peer| peer.last_seen_ms),
@@ -425,7 +426,7 @@ impl NodeOverview {
     }
 
     fn is_reachable(&self) -> bool {
-        self.answers
+        self.is_reachable
     }
 
     /// Whether neither this client nor a peer can reach the node.

@@ -1,6 +1,6 @@
 //! Pure computation of rolling upgrade progress from the releases that the nodes report.
 //!
-//! A *release* is the version of one node's binary. The *cluster version* (`level` in field names) is the version that
+//! A *release* is the version of one node's binary. The *cluster version* is the version that
 //! all nodes operate at. An upgrade first restarts each node with the new release, and then raises the cluster version.
 
 use std::collections::BTreeMap;
@@ -16,7 +16,8 @@ use super::describe_events::format_nodes;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ClusterUpgradeStatus {
     /// The current cluster version.
-    pub level: ClusterVersion,
+    #[serde(rename = "level")]
+    pub version: ClusterVersion,
     /// The cluster version after the upgrade is finished.
     #[serde(rename = "newest_level")]
     pub newest: ClusterVersion,
@@ -63,7 +64,7 @@ impl ClusterUpgradeStatus {
                 is_coordinator: Some(status.node) == coordinator,
             })
             .collect();
-        Some(ClusterUpgradeStatus { level: version, newest, node_versions, unreachable: unavailable })
+        Some(ClusterUpgradeStatus { version, newest, node_versions, unreachable: unavailable })
     }
 
     /// Whether all nodes are available, run the same release, and operate at its cluster version.
@@ -126,13 +127,13 @@ impl ClusterUpgradeStatus {
         let outdated = self.nodes_not_supporting(self.newest);
         if outdated.is_empty() {
             // Releases can share a cluster version, so nodes may need a restart although there is nothing to raise.
-            let needs_only_restarts = self.level >= self.newest && self.has_mixed_releases();
+            let needs_only_restarts = self.version >= self.newest && self.has_mixed_releases();
             return needs_only_restarts.then(|| {
                 format!("cannot finish the upgrade: {}; hint: install the same release on every node", self.releases())
             });
         }
         let verb = if outdated.len() == 1 { "runs" } else { "run" };
-        let hint = if self.level < ClusterVersion::OLDEST {
+        let hint = if self.version < ClusterVersion::OLDEST {
             self.step_to_oldest_version()
         } else {
             "upgrade the binary, or remove the node with `client members remove`".to_owned()
@@ -146,7 +147,7 @@ impl ClusterUpgradeStatus {
 
     /// Describes the upgrade's progress and next step. Returns `None` if there is nothing to report.
     pub fn describe(&self) -> Option<String> {
-        let ClusterUpgradeStatus { level: version, newest, .. } = self;
+        let ClusterUpgradeStatus { version, newest, .. } = self;
         let incompatible = self.nodes_not_supporting(*version);
         let outdated = self.nodes_not_supporting(*newest);
         let releases = self.releases();
@@ -214,7 +215,7 @@ mod tests {
         let releases: Vec<NodeSoftwareVersion> = specs.iter().map(to_release).collect();
         let newest = releases.iter().map(|software| software.max_cluster_version).max().unwrap();
         ClusterUpgradeStatus {
-            level: ClusterVersion(version),
+            version: ClusterVersion(version),
             newest,
             node_versions: releases,
             unreachable: Vec::new(),
@@ -299,7 +300,7 @@ mod tests {
 
     #[test]
     fn cluster_below_the_oldest_version_is_never_advised_to_restart_one_node() {
-        for upgrade in all_two_node_upgrades().into_iter().filter(|upgrade| upgrade.level < ClusterVersion::OLDEST) {
+        for upgrade in all_two_node_upgrades().into_iter().filter(|upgrade| upgrade.version < ClusterVersion::OLDEST) {
             let has_old_binary = upgrade.node_versions.iter().any(|software| software.release == "0.6.0");
             let advice = if has_old_binary { "stop all nodes" } else { "`client upgrade finish`" };
             assert!(upgrade.describe().unwrap().contains(advice), "{upgrade:?}");
@@ -311,9 +312,9 @@ mod tests {
     #[test]
     fn upgrade_is_finished_only_if_no_step_is_left() {
         for upgrade in all_two_node_upgrades() {
-            let expected = !upgrade.has_mixed_releases() && upgrade.level == ClusterVersion(13);
+            let expected = !upgrade.has_mixed_releases() && upgrade.version == ClusterVersion(13);
             assert_eq!(upgrade.is_finished(), expected, "{upgrade:?}");
-            if upgrade.level == ClusterVersion(13) {
+            if upgrade.version == ClusterVersion(13) {
                 assert_eq!(upgrade.blocker().is_none(), expected, "{upgrade:?}");
             }
         }
@@ -351,7 +352,7 @@ mod tests {
             ..status(node)
         });
         let version = |coordinator| {
-            ClusterUpgradeStatus::from_statuses(&statuses.each_ref(), coordinator, Vec::new()).unwrap().level.0
+            ClusterUpgradeStatus::from_statuses(&statuses.each_ref(), coordinator, Vec::new()).unwrap().version.0
         };
         assert_eq!(version(Some(NodeId(2))), 7);
         assert_eq!(version(Some(NodeId(1))), 8);

@@ -43,7 +43,7 @@ impl Election {
     /// Returns how much of this leader's log `member` has.
     pub(super) fn log_progress(&self, member: MemberId) -> LogProgress {
         // Only mutation tests disable this rule.
-        if !self.enforces(ElectionRule::HandOverToCaughtUp) {
+        if !self.enforces(ElectionRule::TransferToCaughtUp) {
             return LogProgress::CaughtUp;
         }
         let Some(last_acked) = self.raft.matched.get(&member) else { return LogProgress::Behind };

@@ -155,7 +155,7 @@ impl Election {
                 votes,
                 voters: voter_count,
                 took_micros: now.since(candidacy.detected_at).as_micros() as u64,
-                handed_over_to: None,
+                transferred_to: None,
             },
             None => {
                 let (cause, elapsed) = self.cause_without_candidacy(now);
@@ -171,7 +171,7 @@ impl Election {
                     votes,
                     voters: voter_count,
                     took_micros: elapsed.as_micros() as u64,
-                    handed_over_to: None,
+                    transferred_to: None,
                 }
             }
         }

@@ -91,7 +91,7 @@ pub enum ElectionInput {
     /// A member rejected this node because its current incarnation is not in the membership.
     NotAMember,
     /// This node's data is stale: it lacks votes and entries that the node previously acknowledged.
-    OldCopy {
+    StaleData {
         /// Human-readable explanation and remedy.
         why: String,
     },
@@ -113,9 +113,9 @@ pub enum ElectionInput {
     },
     /// The latest round-trip time to a peer.
     RoundTrip(Duration),
-    /// [`ElectionEffect::HandOver`] was rejected because the target is not ready. The outcome of a transfer that did
+    /// [`ElectionEffect::Transfer`] was rejected because the target is not ready. The outcome of a transfer that did
     /// start arrives as [`ElectionInput::Raft`].
-    HandOverRefused {
+    TransferRefused {
         /// The `term` of that effect.
         term: Term,
         /// Human-readable reason.
@@ -162,7 +162,7 @@ pub enum ElectionEffect {
         members: Vec<MemberId>,
     },
     /// Transfer leadership to a caught-up node.
-    HandOver {
+    Transfer {
         /// The transfer target.
         to: MemberId,
         /// The term in which this node is leader.
@@ -173,7 +173,7 @@ pub enum ElectionEffect {
     },
     /// Log and record a completed leadership transfer. A transfer that completes an election is reported in
     /// [`ElectionEffect::Decided`] instead.
-    HandedOver {
+    Transferred {
         /// The previous leadership.
         from: ElectedCoordinator,
         /// The new leader.
@@ -205,7 +205,7 @@ pub enum ElectionEffect {
         why: String,
     },
     /// Log that the transfer target was not ready. This node remains leader.
-    HandOverRefused {
+    TransferRefused {
         /// The transfer target.
         to: NodeId,
         /// The term in which this node is leader.
@@ -225,7 +225,7 @@ pub enum ElectionEffect {
 /// Whether Raft runs its own elections, driven by randomized timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum RaftElectionToggle {
-    /// A node becomes leader only through [`ElectionEffect::Campaign`] or [`ElectionEffect::HandOver`].
+    /// A node becomes leader only through [`ElectionEffect::Campaign`] or [`ElectionEffect::Transfer`].
     Off,
     /// Raft also starts elections when its own election timeout fires.
     On,

@@ -76,11 +76,11 @@ pub(super) struct LeaderTransferNotice {
 // confused, because each is used in a different context.
 
 /// For a transfer without a [`LeaderTransferNotice`]: the transfer completes an election.
-pub(super) const COMPLETED_ELECTION: ElectionCause = ElectionCause::HandOver;
+pub(super) const COMPLETED_ELECTION: ElectionCause = ElectionCause::Transfer;
 /// In a [`LeaderTransferNotice`]: the coordinator cannot commit its entries.
-pub(super) const STALLED_COMMIT: ElectionCause = ElectionCause::HandOver;
+pub(super) const STALLED_COMMIT: ElectionCause = ElectionCause::Transfer;
 /// In an election round: the node that started the round is [`TransferState::Stuck`].
-pub(super) const STUCK_TRANSFER: ElectionCause = ElectionCause::HandOver;
+pub(super) const STUCK_TRANSFER: ElectionCause = ElectionCause::Transfer;
 
 impl Election {
     /// Consults the policy if this node is coordinator, and starts the transfer on which it decides (E4).
@@ -108,8 +108,9 @@ impl Election {
         debug_assert!(self.accepts_messages_from(to), "only the heartbeats of voters are kept");
         let cause = reported_cause(reason);
         let term = leadership.term;
-        effects.push(ElectionEffect::Send { to: to.node, message: ElectionMessage::HandingOver { leadership, cause } });
-        effects.push(ElectionEffect::HandOver { to, term, cause, with_entries: waits_for_entries });
+        effects
+            .push(ElectionEffect::Send { to: to.node, message: ElectionMessage::Transferring { leadership, cause } });
+        effects.push(ElectionEffect::Transfer { to, term, cause, with_entries: waits_for_entries });
         self.policy.record_start(now, reason, &self.settings);
         self.mark_transfer_requested(now, Transfer { to, term, purpose: Purpose::Policy(reason) });
     }
@@ -148,7 +149,7 @@ impl Election {
                 if now >= *deadline || !self.is_worth_waiting_for(now, transfer) {
                     self.abandon_transfer(now, effects);
                 } else if self.can_take_over(now, to) {
-                    effects.push(ElectionEffect::HandOver { to, term, cause: COMPLETED_ELECTION, with_entries: true });
+                    effects.push(ElectionEffect::Transfer { to, term, cause: COMPLETED_ELECTION, with_entries: true });
                     self.mark_transfer_requested(now, transfer.clone());
                 }
             }
@@ -169,7 +170,7 @@ impl Election {
     }
 
     fn transfer_timeout(&self) -> Duration {
-        self.settings.hand_over
+        self.settings.transfer_timeout
     }
 
     /// Whether the target has caught up, and has recently reported that it reaches a majority.
@@ -222,7 +223,7 @@ impl Election {
         match &self.transfer {
             TransferState::Requested { transfer, .. } if transfer.term == term => {
                 let to = transfer.to.node;
-                effects.push(ElectionEffect::HandOverRefused { to, term, why: reason });
+                effects.push(ElectionEffect::TransferRefused { to, term, why: reason });
                 if self.is_leader_in(term) {
                     self.policy.record_rejection(now, to, &self.settings);
                 }
@@ -247,14 +248,19 @@ impl Election {
         match purpose {
             Purpose::CompleteElection(mut result) => {
                 if matches!(outcome, TransferOutcome::Completed { .. }) {
-                    result.handed_over_to = Some(to.node);
+                    result.transferred_to = Some(to.node);
                 }
                 effects.push(ElectionEffect::Decided(result));
             }
             Purpose::Policy(reason) => {
                 if let TransferOutcome::Completed { took } = outcome {
                     let from = ElectedCoordinator { term, node: self.local_id() };
-                    effects.push(ElectionEffect::HandedOver { from, to: to.node, cause: reported_cause(reason), took });
+                    effects.push(ElectionEffect::Transferred {
+                        from,
+                        to: to.node,
+                        cause: reported_cause(reason),
+                        took,
+                    });
                 }
             }
         }

@@ -235,7 +235,7 @@ pub enum ElectionPhase {
     /// This node is the nominee and is backing off after Raft rejected its campaign.
     RaftSaidNo,
     /// This node is transferring leadership to another node.
-    HandingOver,
+    Transferring,
 }
 
 /// The nomination in a round that this node initiated.
@@ -364,9 +364,9 @@ impl Election {
             }
             ElectionInput::RoundTrip(round_trip) => self.round_trip = round_trip,
             ElectionInput::NotAMember => self.exclude_non_member(effects),
-            ElectionInput::OldCopy { why: reason } => self.exclude_stale_data(reason, effects),
+            ElectionInput::StaleData { why: reason } => self.exclude_stale_data(reason, effects),
             ElectionInput::GiveUpLead { until } => self.step_down_until = until,
-            ElectionInput::HandOverRefused { term, why: reason } => {
+            ElectionInput::TransferRefused { term, why: reason } => {
                 self.handle_transfer_rejected(now, term, reason, effects);
             }
             ElectionInput::CampaignRefused { term, why: reason } => {
@@ -431,7 +431,7 @@ impl Election {
             ElectionMessage::Election { .. } => self.handle_nomination(now, from, message, effects),
             ElectionMessage::Ok { round } => self.handle_nomination_ack(from, round),
             ElectionMessage::Coordinator { leadership, .. } => self.handle_announcement(from, leadership),
-            ElectionMessage::HandingOver { leadership, cause } => {
+            ElectionMessage::Transferring { leadership, cause } => {
                 self.handle_transfer_notice(now, from, leadership, cause);
             }
         }
@@ -531,7 +531,7 @@ impl Election {
             return candidacy.phase();
         }
         if self.transfer.in_progress().is_some() {
-            return ElectionPhase::HandingOver;
+            return ElectionPhase::Transferring;
         }
         let Some(round) = &self.round else { return ElectionPhase::Idle };
         match round.stage {

@@ -42,19 +42,19 @@ pub struct ElectionSettings {
     /// How long the winner waits for the least-loaded node to catch up before keeping leadership (2 s).
     pub catch_up: Duration,
     /// Leadership transfer timeout, after which the coordinator starts a round to replace itself (800 ms).
-    pub hand_over: Duration,
+    pub transfer_timeout: Duration,
     /// Preferred coordinators, best first. Unlisted nodes rank last. If empty, load decides.
     pub prefer: Vec<NodeId>,
     /// E4: minimum load gap between the coordinator and a transfer target (1.00 job per worker). Job placement
     /// normally keeps the gap smaller, so a larger gap means that placement cannot even out the load.
-    pub hand_over_margin: NodeLoad,
+    pub transfer_margin: NodeLoad,
     /// E4: leadership overhead, i.e. the part of the coordinator's load that would move to the new leader (0.25).
-    pub hand_over_cost: NodeLoad,
+    pub transfer_cost: NodeLoad,
     /// E4: how long the target must have been continuously better (30 s).
-    pub hand_over_hold: Duration,
+    pub transfer_hold: Duration,
     /// E4: cooldown after an election or transfer attempt, during which leadership does not move to a better node
     /// (60 s).
-    pub hand_over_cool_down: Duration,
+    pub transfer_cooldown: Duration,
     /// E4: a coordinator whose fsync takes this long transfers to a peer with a disk twice as fast, if any (500 ms).
     pub disk_stall: Duration,
     /// Rules disabled for mutation testing in `tests/model/election_model/` and `tests/load_oscillation.rs`. Otherwise empty.
@@ -80,12 +80,12 @@ impl ElectionSettings {
             quick_retries: 6,
             dead_man: Duration::from_secs(3),
             catch_up: Duration::from_secs(2),
-            hand_over: Duration::from_millis(800),
+            transfer_timeout: Duration::from_millis(800),
             prefer: Vec::new(),
-            hand_over_margin: NodeLoad::from_hundredths(100),
-            hand_over_cost: NodeLoad::from_hundredths(25),
-            hand_over_hold: Duration::from_secs(30),
-            hand_over_cool_down: Duration::from_secs(60),
+            transfer_margin: NodeLoad::from_hundredths(100),
+            transfer_cost: NodeLoad::from_hundredths(25),
+            transfer_hold: Duration::from_secs(30),
+            transfer_cooldown: Duration::from_secs(60),
             disk_stall: Duration::from_millis(500),
             broken: Vec::new(),
         }
@@ -164,5 +164,5 @@ pub enum ElectionRule {
     /// E4: leadership moves to a better node only after the cooldown.
     CoolDown,
     /// E4: leadership moves only to a node that has caught up.
-    HandOverToCaughtUp,
+    TransferToCaughtUp,
 }

@@ -176,7 +176,7 @@ struct Rank {
 const MAX_COMPARISON_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The load gap must be at least the coordinator's load divided by this value. With dozens of queued jobs, random
-/// variation alone reaches `hand_over_margin`.
+/// variation alone reaches `transfer_margin`.
 const LOAD_GAP_DIVISOR: u32 = 4;
 
 /// The replication timeout as a multiple of `disk_stall`. It is longer because any member's disk or link may be slow.
@@ -277,7 +277,7 @@ impl TransferPolicy {
     fn remaining_wait(&self, view: &ClusterView<'_>, peer: &PeerView<'_>) -> Option<Duration> {
         let mut due = *self.targets.better_since.get(&peer.member.node)?;
         if view.settings.enforces(ElectionRule::Hold) {
-            due = due + view.settings.hand_over_hold;
+            due = due + view.settings.transfer_hold;
         }
         if view.settings.enforces(ElectionRule::CoolDown) {
             due = due.max(self.cooldown_until);
@@ -343,19 +343,19 @@ impl PeerView<'_> {
     }
 }
 
-/// Whether the peer's load is lower by `hand_over_margin` (one job per worker), and by a quarter of the coordinator's.
+/// Whether the peer's load is lower by `transfer_margin` (one job per worker), and by a quarter of the coordinator's.
 /// Job placement keeps loads closer than that, so such a gap indicates load that it cannot even out.
 fn is_much_less_loaded(peer: &PeerView<'_>, view: &ClusterView<'_>) -> bool {
     let coordinator_load = view.load.hundredths();
     // The overhead of being coordinator would move to the peer, so it does not count toward the gap. Its default of
     // 0.25 is an allowance, not a measurement.
-    let role_overhead = view.settings.hand_over_cost.hundredths();
+    let role_overhead = view.settings.transfer_cost.hundredths();
     let load_as_follower = coordinator_load.saturating_sub(role_overhead);
     let gap = load_as_follower.saturating_sub(peer.load.hundredths());
     if !view.settings.enforces(ElectionRule::Margin) {
         return gap > 0;
     }
-    let min_absolute_gap = view.settings.hand_over_margin.hundredths();
+    let min_absolute_gap = view.settings.transfer_margin.hundredths();
     let min_relative_gap = coordinator_load / LOAD_GAP_DIVISOR;
     gap >= min_absolute_gap && gap >= min_relative_gap
 }
@@ -397,7 +397,7 @@ impl TransferPolicy {
 
     /// Starts the cooldown, because this node has been elected or its transfer attempt has ended.
     pub fn start_cooldown(&mut self, now: MonotonicTime, settings: &ElectionSettings) {
-        self.cooldown_until = self.cooldown_until.max(now + settings.hand_over_cool_down);
+        self.cooldown_until = self.cooldown_until.max(now + settings.transfer_cooldown);
     }
 
     /// Records that a transfer has started. A `LessLoaded` transfer extends the cooldown by the longer of two
@@ -406,7 +406,7 @@ impl TransferPolicy {
         if reason != TransferReason::LessLoaded {
             return;
         }
-        let base_cooldown = settings.hand_over_cool_down;
+        let base_cooldown = settings.transfer_cooldown;
 
         // Load that the role itself causes, e.g. under a tight CPU quota, would move the role after every cooldown.
         // Each repeat therefore doubles the cooldown.
@@ -442,7 +442,7 @@ impl TransferPolicy {
     /// disk once the partition has ended.
     pub fn record_timeout(&mut self, now: MonotonicTime, reason: TransferReason, settings: &ElectionSettings) {
         if reason == TransferReason::StalledDisk {
-            self.ignore_disk_stall_until = now + self.failed_disk_transfers.delay(settings.hand_over_cool_down);
+            self.ignore_disk_stall_until = now + self.failed_disk_transfers.delay(settings.transfer_cooldown);
             self.failed_disk_transfers.grow_up_to(MAX_DOUBLINGS);
         }
     }

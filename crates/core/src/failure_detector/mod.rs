@@ -130,7 +130,7 @@ pub enum PortProbeOutcome {
     /// Nothing is listening on the port.
     Refused,
     /// The connection attempt timed out.
-    NoAnswer,
+    NoResponse,
 }
 
 /// A side effect requested by the failure detector.
@@ -364,7 +364,7 @@ impl FailureDetector {
             // A refusal proves that the process is gone, unless a newer heartbeat shows that it has restarted.
             PortProbeOutcome::Refused => !peer.has_heartbeat_since_probe(),
             // A connect timeout counts only if the heartbeats are overdue too.
-            PortProbeOutcome::NoAnswer => is_heartbeat_overdue,
+            PortProbeOutcome::NoResponse => is_heartbeat_overdue,
             PortProbeOutcome::Connected => false,
         };
         if is_gone {
@@ -379,7 +379,7 @@ impl FailureDetector {
         }
 
         // A killed process closes its connections before its listening port, so the next probe may be refused.
-        let did_host_respond = outcome != PortProbeOutcome::NoAnswer;
+        let did_host_respond = outcome != PortProbeOutcome::NoResponse;
         if did_host_respond && can_retry {
             peer.start_next_probe();
             effects.push(self.probe_effect(node, self.settings.probe_gap));

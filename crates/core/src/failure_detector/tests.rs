@@ -265,7 +265,7 @@ fn peer_is_not_suspected_before_first_heartbeat() {
     );
     assert_eq!(detector.step(ms(1004), request_verdict(2)), [probe(0)]);
     assert_eq!(
-        detector.step(ms(1005), probe_result(PortProbeOutcome::NoAnswer)),
+        detector.step(ms(1005), probe_result(PortProbeOutcome::NoResponse)),
         [verdict_effect(2, ProbeVerdict::Gone)]
     );
 }
@@ -335,11 +335,11 @@ fn raised_timeout_applies_to_verdicts_but_not_to_refused_connections() {
     let (mut detector, now) = detector_after(&[(0, 0), (220, 20)], false);
     assert_eq!(run_ticks(&mut detector, now, 440), []);
     assert_eq!(detector.step(ms(440), FailureDetectorInput::Asked { round: round(1), node: NODE_1 }), [probe(0)]);
-    let verdict = detector.step(ms(440), probe_result(PortProbeOutcome::NoAnswer));
+    let verdict = detector.step(ms(440), probe_result(PortProbeOutcome::NoResponse));
     assert_eq!(verdict, [verdict_effect(1, ProbeVerdict::Alive)]);
     detector.step(ms(440), FailureDetectorInput::Closed { node: NODE_1 });
-    let refusal = detector.step(ms(440), probe_result(PortProbeOutcome::Refused));
-    assert_eq!(refusal, [suspected(ElectionCause::ConnectionRefused)]);
+    let rejection = detector.step(ms(440), probe_result(PortProbeOutcome::Refused));
+    assert_eq!(rejection, [suspected(ElectionCause::ConnectionRefused)]);
 }
 
 #[test]

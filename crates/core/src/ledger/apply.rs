@@ -15,8 +15,7 @@
 //! the meantime, the duplicate is applied again.
 //!
 //! A *view* spends one of a recipient's permitted views of an image. A *fingerprint* is a hash of a request's contents,
-//! which tells a duplicate from a different request with the same ID. In protocol names, a *letter* is an inbox item,
-//! a *link* is a share link, and *kept* refers to a blob that the cluster stores.
+//! which tells a duplicate from a different request with the same ID.
 
 use image_cloud_protocol::cluster_version::ClusterVersion;
 use image_cloud_protocol::id::UserId;
@@ -61,9 +60,9 @@ impl Ledger {
                 }
                 self.apply_image(commit, write, command)
             }
-            LedgerRequest::Letter(command) => {
+            LedgerRequest::Inbox(command) => {
                 self.apply_signed(commit, write, Some(command.signed), |ledger, caller| {
-                    ledger.apply_inbox(commit, caller, write, command).map(LedgerCommandOutput::Letter)
+                    ledger.apply_inbox(commit, caller, write, command).map(LedgerCommandOutput::Inbox)
                 })
             }
             LedgerRequest::Link(command) => self.apply_link(commit, write, command),
@@ -251,7 +250,7 @@ impl Ledger {
         self.apply_signed(commit, write, command.signed, |ledger, caller| {
             // A link's number and state are reported in the same form as an inbox item's.
             let number_and_state = ledger.apply_link_owner_command(commit, caller, write.id, command)?;
-            Ok(LedgerCommandOutput::Letter(InboxOutcome { letter: Some(number_and_state) }))
+            Ok(LedgerCommandOutput::Inbox(InboxOutcome { item: Some(number_and_state) }))
         })
     }
 
@@ -311,7 +310,7 @@ impl Ledger {
             version: self.version,
         };
         let offered_blob = match &command.action {
-            InboxAction::OfferKept { kept: offer, .. } => Some(offer.file),
+            InboxAction::OfferBlob { blob: offer, .. } => Some(offer.file),
             _ => None,
         };
         if let Some(blob) = offered_blob {

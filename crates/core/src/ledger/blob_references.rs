@@ -61,7 +61,7 @@ impl Ledger {
     /// Checks that the owner could share the blob in addition to their other shared blobs.
     ///
     /// # Errors
-    /// Returns [`LedgerError::TooMuchKept`] if the blob would exceed the quota.
+    /// Returns [`LedgerError::StorageQuotaExceeded`] if the blob would exceed the quota.
     pub(crate) fn check_upload_quota(&self, owner: UserId, blob: BlobRef, quota_bytes: u64) -> Result<(), LedgerError> {
         let link_bytes = self.share_links.ref_counts().owner_bytes(owner);
         let offer_bytes = self.inbox.offer_blobs().ref_counts().owner_bytes(owner);
@@ -70,7 +70,7 @@ impl Ledger {
         let limit = quota_bytes.saturating_add(allowed_overrun);
         // A blob that the owner already shares needs no additional space.
         let fits = shared_bytes.saturating_add(blob.bytes) <= limit || self.references(owner, blob);
-        if fits { Ok(()) } else { Err(LedgerError::TooMuchKept { most_bytes: quota_bytes }) }
+        if fits { Ok(()) } else { Err(LedgerError::StorageQuotaExceeded { max_bytes: quota_bytes }) }
     }
 
     /// Reserves space for a blob that its owner is uploading and has not shared yet. Earlier uploads that are discarded

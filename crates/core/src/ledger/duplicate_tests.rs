@@ -108,10 +108,10 @@ impl History {
             UnwrappedAccessTerms { owner: user_id(0), rights: [].into(), expires: None, leases_returnable: true };
         // A recent inbox item or link, or the next one.
         let number = self.ledger.inbox.next_number().saturating_sub(self.random.random_range(0..4));
-        let item = |to, matter| NewInboxItem { to, image, terms: terms.clone(), name: Vec::new(), matter };
+        let item = |to, kind| NewInboxItem { to, image, terms: terms.clone(), name: Vec::new(), kind };
         let offer = item(user, InboxItemKind::Offer { bytes: 10, hash: blob(choice).hash });
-        let (list, pictures) = (blob(self.random.random_range(2..4)), vec![(blob(choice), image, terms.clone())]);
-        let link = NewShareLink { id: link_id, until, list, pictures, views, note: Vec::new() };
+        let (list, images) = (blob(self.random.random_range(2..4)), vec![(blob(choice), image, terms.clone())]);
+        let link = NewShareLink { id: link_id, until, list, images, views, note: Vec::new() };
         let previous_list = self.ledger.share_links.get(link_id).map(|link| link.list.hash);
         let audit = self.ledger.audit(image, 0, usize::MAX);
         let lease = audit.iter().rfind(|entry| matches!(entry.action, ImageRightsAction::Lease { .. }));
@@ -127,7 +127,7 @@ impl History {
             let terms = Some(terms.clone());
             LedgerRequest::Image(Box::new(ImageRightsCommand { image, terms, node, signed, action }))
         };
-        let inbox = |action| LedgerRequest::Letter(Box::new(InboxLedgerCommand { node, signed, action }));
+        let inbox = |action| LedgerRequest::Inbox(Box::new(InboxLedgerCommand { node, signed, action }));
         let links = |action| LedgerRequest::Link(Box::new(ShareLinkCommand { node, signed: Some(signed), action }));
         let owner = |action| LedgerRequest::Owner(Box::new(OwnerCommand { signed, action }));
         let admin = |command| LedgerRequest::User { signed: None, command };
@@ -143,8 +143,8 @@ impl History {
             Kind::Return => rights(ImageRightsAction::Return { lease, views: 1 }),
             Kind::Offer => inbox(InboxAction::Write(offer)),
             Kind::OfferBlob => {
-                let kept = OfferBlob { file: blob(choice), key: String::new() };
-                inbox(InboxAction::OfferKept { letter: offer, kept, most_bytes: 100 })
+                let offer_blob = OfferBlob { file: blob(choice), key: String::new() };
+                inbox(InboxAction::OfferBlob { item: offer, blob: offer_blob, max_bytes: 100 })
             }
             Kind::Request => inbox(InboxAction::Write(item(user_id(0), InboxItemKind::Request { views }))),
             Kind::Approve => inbox(InboxAction::Approve { number, views: None }),
@@ -153,7 +153,7 @@ impl History {
             Kind::Appear => {
                 inbox(InboxAction::Appear(UserPresence { addresses: Vec::new(), node: (choice > 0).then_some(node) }))
             }
-            Kind::MakeLink => links(ShareLinkAction::Make { link, most_bytes: 100 }),
+            Kind::MakeLink => links(ShareLinkAction::Make { link, max_bytes: 100 }),
             Kind::PutLink => {
                 let removed = (views == 1).then_some(ImageId([1 - choice; 32])).into_iter().collect();
                 let change = ShareLinkChange { previous_list, removed, resets_views: views == 2 };
@@ -190,8 +190,8 @@ impl History {
             LedgerRequest::Image(command) if is_fenced => {
                 LedgerRequest::Fenced { fence, request: FencedRequest::Image(command) }
             }
-            LedgerRequest::Letter(command) if is_fenced => {
-                LedgerRequest::Fenced { fence, request: FencedRequest::Letter(command) }
+            LedgerRequest::Inbox(command) if is_fenced => {
+                LedgerRequest::Fenced { fence, request: FencedRequest::Inbox(command) }
             }
             LedgerRequest::Link(command) if is_fenced => {
                 LedgerRequest::Fenced { fence, request: FencedRequest::Link(command) }
@@ -210,7 +210,7 @@ fn retry(write: &LedgerWriteCommand, delay_ms: u64) -> LedgerWriteCommand {
         LedgerRequest::Image(command) | LedgerRequest::Fenced { request: FencedRequest::Image(command), .. } => {
             (Some(&mut command.node), Some(&mut command.signed))
         }
-        LedgerRequest::Letter(command) | LedgerRequest::Fenced { request: FencedRequest::Letter(command), .. } => {
+        LedgerRequest::Inbox(command) | LedgerRequest::Fenced { request: FencedRequest::Inbox(command), .. } => {
             (Some(&mut command.node), Some(&mut command.signed))
         }
         LedgerRequest::Owner(command) => (None, Some(&mut command.signed)),

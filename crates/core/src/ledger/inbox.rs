@@ -11,8 +11,7 @@
 //! Items count toward their sender's ledger quota, together with the sender's image records. An offer's *blob*, the
 //! encrypted image that the nodes store, counts toward the separate storage quota.
 //!
-//! In protocol names, *kept* refers to such a blob, an item's `matter` says whether it is a view request or an offer,
-//! and its `terms` are the image's owner, initial rights and expiry.
+//! An item's `terms` are the image's owner, initial rights and expiry.
 
 use image_cloud_protocol::blobs::OfferBlob;
 use image_cloud_protocol::cluster_version::ClusterVersion;
@@ -114,7 +113,8 @@ pub struct InboxRecord {
     /// The sender.
     pub from: UserId,
     /// The item's contents.
-    pub letter: NewInboxItem,
+    #[serde(rename = "letter")]
+    pub item: NewInboxItem,
     /// When the item was created.
     pub at: UnixMillis,
     pub state: InboxItemState,
@@ -129,7 +129,7 @@ impl InboxRecord {
     fn new(context: &InboxCommandContext<'_>, item: &NewInboxItem) -> InboxRecord {
         InboxRecord {
             from: context.caller,
-            letter: item.clone(),
+            item: item.clone(),
             at: context.latest_timestamp,
             state: InboxItemState::Open,
             id: context.id,
@@ -143,16 +143,16 @@ impl InboxRecord {
     }
 
     fn footprint_bytes(&self) -> u64 {
-        let NewInboxItem { name, terms, .. } = &self.letter;
+        let NewInboxItem { name, terms, .. } = &self.item;
         ITEM_BYTES + name.len() as u64 + RIGHT_BYTES * terms.rights.len() as u64
     }
 
     fn is_view_request(&self) -> bool {
-        matches!(self.letter.matter, InboxItemKind::Request { .. })
+        matches!(self.item.kind, InboxItemKind::Request { .. })
     }
 
     fn group(&self) -> OpenItemGroup {
-        OpenItemGroup { from: self.from, to: self.letter.to, is_view_request: self.is_view_request() }
+        OpenItemGroup { from: self.from, to: self.item.to, is_view_request: self.is_view_request() }
     }
 }
 
@@ -190,7 +190,7 @@ impl InboxTable {
     ) -> Result<InboxOutcome, LedgerError> {
         let number = match &context.command.action {
             InboxAction::Write(item) => self.create_or_reuse_item(context, item, images, &can_hold_rights)?,
-            InboxAction::OfferKept { letter: item, kept: blob, most_bytes: max_bytes } => {
+            InboxAction::OfferBlob { item, blob, max_bytes } => {
                 self.check_storage_quota(context, blob, *max_bytes)?;
                 let number = self.create_or_reuse_item(context, item, images, &can_hold_rights)?;
                 // A retry may find its offer already closed, and must not attach the blob again.
@@ -213,11 +213,11 @@ impl InboxTable {
             }
             InboxAction::Appear(presence) => {
                 self.set_presence(context.caller, presence, context.entry_timestamp);
-                return Ok(InboxOutcome { letter: None });
+                return Ok(InboxOutcome { item: None });
             }
         };
         let number_and_state = self.items.get(&number).map(|record| (number, record.state));
-        Ok(InboxOutcome { letter: number_and_state })
+        Ok(InboxOutcome { item: number_and_state })
     }
 
     /// Checks that the caller's shared blobs, including this one, fit in `max_bytes`. A duplicate always passes.
@@ -231,7 +231,7 @@ impl InboxTable {
         let offer_bytes = self.offer_blobs.ref_counts().owner_bytes_with(context.caller, blob.file);
         let total_bytes = context.link_blob_bytes.saturating_add(offer_bytes);
         if !is_duplicate && total_bytes > max_bytes {
-            return Err(LedgerError::TooMuchKept { most_bytes: max_bytes });
+            return Err(LedgerError::StorageQuotaExceeded { max_bytes });
         }
         Ok(())
     }
@@ -246,21 +246,21 @@ impl InboxTable {
         can_hold_rights: &dyn Fn(UserId) -> bool,
     ) -> Result<(), LedgerError> {
         let record = self.received_item(context.caller, number)?;
-        let InboxItemKind::Request { views: requested } = record.letter.matter else {
-            return Err(LedgerError::NoSuchLetter);
+        let InboxItemKind::Request { views: requested } = record.item.kind else {
+            return Err(LedgerError::NoSuchInboxItem);
         };
         let is_retry = record.resolved_by == Some(context.id);
         if is_retry {
             return Ok(());
         }
         if record.state != InboxItemState::Open {
-            return Err(LedgerError::LetterAnswered { state: record.state });
+            return Err(LedgerError::InboxItemNotOpen { state: record.state });
         }
 
         let views = views.unwrap_or(requested);
         let grant = ImageRightsCommand {
-            image: record.letter.image,
-            terms: Some(record.letter.terms.clone()),
+            image: record.item.image,
+            terms: Some(record.item.terms.clone()),
             node: context.command.node,
             signed: context.command.signed,
             action: ImageRightsAction::Grant { user: record.from, views },
@@ -281,7 +281,7 @@ impl InboxTable {
 
     /// Withdraws an item that the caller sent, or declines one that the caller received.
     fn close(&mut self, context: &InboxCommandContext<'_>, number: u64) -> Result<(), LedgerError> {
-        let record = self.get_for_user(context.caller, number).ok_or(LedgerError::NoSuchLetter)?;
+        let record = self.get_for_user(context.caller, number).ok_or(LedgerError::NoSuchInboxItem)?;
         let is_sender = record.from == context.caller;
         let closed_state = if is_sender { InboxItemState::Withdrawn } else { InboxItemState::Refused };
         if record.state == closed_state {
@@ -290,7 +290,7 @@ impl InboxTable {
         }
         match record.state {
             InboxItemState::Open | InboxItemState::Fetched => self.set_state(number, closed_state, context.id),
-            state => return Err(LedgerError::LetterAnswered { state }),
+            state => return Err(LedgerError::InboxItemNotOpen { state }),
         }
         Ok(())
     }
@@ -299,20 +299,20 @@ impl InboxTable {
     fn mark_fetched(&mut self, context: &InboxCommandContext<'_>, number: u64) -> Result<(), LedgerError> {
         let record = self.received_item(context.caller, number)?;
         if record.is_view_request() {
-            return Err(LedgerError::NoSuchLetter);
+            return Err(LedgerError::NoSuchInboxItem);
         }
         match record.state {
             InboxItemState::Open => self.set_state(number, InboxItemState::Fetched, context.id),
             InboxItemState::Fetched => {}
-            state => return Err(LedgerError::LetterAnswered { state }),
+            state => return Err(LedgerError::InboxItemNotOpen { state }),
         }
         Ok(())
     }
 
     fn received_item(&self, recipient: UserId, number: u64) -> Result<&InboxRecord, LedgerError> {
         match self.items.get(&number) {
-            Some(record) if record.letter.to == recipient => Ok(record),
-            _ => Err(LedgerError::NoSuchLetter),
+            Some(record) if record.item.to == recipient => Ok(record),
+            _ => Err(LedgerError::NoSuchInboxItem),
         }
     }
 
@@ -351,7 +351,7 @@ impl InboxTable {
 
         let number_for_same_image = self.find_open_item(new_record.group(), item.image);
         if let Some(number) = number_for_same_image
-            && self.items.get(&number).is_some_and(|record| record.letter.matter == item.matter)
+            && self.items.get(&number).is_some_and(|record| record.item.kind == item.kind)
         {
             // An identical item is open, so reuse it, and give it this command's ID. A retry of this command then finds
             // the item by that ID, even if the item has been closed in the meantime.
@@ -363,7 +363,7 @@ impl InboxTable {
         let adds_open_item = number_for_same_image.is_none();
         let open_count = self.open.get(&new_record.group()).map_or(0, OrdSet::len);
         if adds_open_item && open_count >= max_open {
-            return Err(LedgerError::TooManyLetters);
+            return Err(LedgerError::TooManyInboxItems);
         }
         let used_bytes = self.sender_bytes(caller) + images.owner_bytes(caller);
         if used_bytes + new_record.footprint_bytes() > MAX_BYTES_PER_OWNER {
@@ -408,11 +408,11 @@ impl InboxTable {
     }
 
     fn insert(&mut self, number: u64, record: InboxRecord) {
-        let (from, to) = (record.from, record.letter.to);
+        let (from, to) = (record.from, record.item.to);
         self.by_user.insert((from, number));
         self.by_user.insert((to, number));
         if record.state == InboxItemState::Open {
-            self.open.entry(record.group()).or_default().insert((record.letter.image, number));
+            self.open.entry(record.group()).or_default().insert((record.item.image, number));
         }
         self.by_request_id.insert((from, record.id), number);
         self.items_by_expiry.insert((record.expires_at(), number));
@@ -425,11 +425,11 @@ impl InboxTable {
     /// with changes.
     fn remove(&mut self, number: u64) -> Option<InboxRecord> {
         let record = self.items.remove(&number)?;
-        let (from, to) = (record.from, record.letter.to);
+        let (from, to) = (record.from, record.item.to);
         self.by_user.remove(&(from, number));
         self.by_user.remove(&(to, number));
         if let Some(open_items) = self.open.get_mut(&record.group()) {
-            open_items.remove(&(record.letter.image, number));
+            open_items.remove(&(record.item.image, number));
             if open_items.is_empty() {
                 self.open.remove(&record.group());
             }
@@ -471,7 +471,7 @@ impl InboxTable {
 
     /// Returns an item if the user is its sender or recipient.
     pub fn get_for_user(&self, user: UserId, number: u64) -> Option<&InboxRecord> {
-        self.items.get(&number).filter(|record| record.from == user || record.letter.to == user)
+        self.items.get(&number).filter(|record| record.from == user || record.item.to == user)
     }
 
     /// Lists the user's sent and received items, starting after number `after`.

@@ -72,8 +72,8 @@ impl InboxTestHarness {
         action: InboxAction,
     ) -> Result<Option<(u64, InboxItemState)>, LedgerError> {
         let command = InboxLedgerCommand { node: NodeId(1), signed: self.signed(caller), action };
-        match self.apply(caller, id, LedgerRequest::Letter(Box::new(command)))? {
-            LedgerCommandOutput::Letter(output) => Ok(output.letter),
+        match self.apply(caller, id, LedgerRequest::Inbox(Box::new(command)))? {
+            LedgerCommandOutput::Inbox(output) => Ok(output.item),
             other => panic!("{other:?}"),
         }
     }
@@ -91,13 +91,7 @@ impl InboxTestHarness {
 fn create_item(to: u8, image: u8, kind: InboxItemKind) -> InboxAction {
     let rights = BTreeMap::from([(user(BOB), 3)]);
     let terms = UnwrappedAccessTerms { owner: user(ALICE), rights, expires: None, leases_returnable: false };
-    InboxAction::Write(NewInboxItem {
-        to: user(to),
-        image: ImageId([image; 32]),
-        terms,
-        name: vec![7; 60],
-        matter: kind,
-    })
+    InboxAction::Write(NewInboxItem { to: user(to), image: ImageId([image; 32]), terms, name: vec![7; 60], kind })
 }
 
 fn request(image: u8, views: u64) -> InboxAction {
@@ -114,7 +108,7 @@ fn request_can_be_approved_only_once() {
     assert_eq!(harness.submit(CAROL, request(9, 5)), Ok(Some((1, InboxItemState::Open))));
     for non_owner in [BOB, CAROL] {
         let approved = harness.submit(non_owner, InboxAction::Approve { number: 1, views: None });
-        assert_eq!(approved, Err(LedgerError::NoSuchLetter), "only the owner can grant views");
+        assert_eq!(approved, Err(LedgerError::NoSuchInboxItem), "only the owner can grant views");
     }
     let approval = InboxAction::Approve { number: 1, views: Some(3) };
     let approved = Ok(Some((1, InboxItemState::Approved { views: 3 })));
@@ -122,7 +116,7 @@ fn request_can_be_approved_only_once() {
     assert_eq!(harness.submit_with_id(ALICE, 7, approval), approved, "a retry gets the same result");
     assert_eq!(harness.views_left(9, CAROL), 3);
     let error = harness.submit(ALICE, InboxAction::Approve { number: 1, views: None }).unwrap_err();
-    assert_eq!(error, LedgerError::LetterAnswered { state: InboxItemState::Approved { views: 3 } });
+    assert_eq!(error, LedgerError::InboxItemNotOpen { state: InboxItemState::Approved { views: 3 } });
     assert!(error.to_string().contains("already approved for 3 views"), "{error}");
     assert_eq!(harness.submit(ALICE, InboxAction::Close { number: 1 }), Err(error));
     // Carol's next request gets the next number, and Alice grants the requested number of views.
@@ -142,12 +136,12 @@ fn duplicate_items_are_merged_and_open_items_are_limited() {
     );
     // Alice has seen Carol's request for one view. Approving that number must not grant a million.
     assert_eq!(harness.submit(CAROL, request(0, 1_000_000)), Ok(Some((2, InboxItemState::Open))));
-    let superseded = LedgerError::LetterAnswered { state: InboxItemState::Withdrawn };
+    let superseded = LedgerError::InboxItemNotOpen { state: InboxItemState::Withdrawn };
     assert_eq!(harness.submit(ALICE, InboxAction::Approve { number: 1, views: None }), Err(superseded));
     for image in 1..MAX_OPEN_REQUESTS as u8 {
         harness.submit(CAROL, request(image, 1)).unwrap();
     }
-    assert_eq!(harness.submit(CAROL, request(99, 1)), Err(LedgerError::TooManyLetters));
+    assert_eq!(harness.submit(CAROL, request(99, 1)), Err(LedgerError::TooManyInboxItems));
     assert!(harness.submit(BOB, request(99, 1)).is_ok(), "the limit is per sender");
     assert_eq!(harness.submit(CAROL, InboxAction::Close { number: 2 }), Ok(Some((2, InboxItemState::Withdrawn))));
     assert!(harness.submit(CAROL, request(99, 1)).is_ok());
@@ -168,7 +162,7 @@ fn offer_can_be_fetched_declined_or_withdrawn() {
     }
     assert_eq!(harness.submit(ALICE, InboxAction::Close { number: 1 }), Ok(Some((1, InboxItemState::Withdrawn))));
     assert!(harness.submit(BOB, InboxAction::Fetched { number: 1 }).is_err());
-    assert_eq!(harness.submit(BOB, InboxAction::Approve { number: 2, views: None }), Err(LedgerError::NoSuchLetter));
+    assert_eq!(harness.submit(BOB, InboxAction::Approve { number: 2, views: None }), Err(LedgerError::NoSuchInboxItem));
     assert_eq!(harness.ledger.inbox().list_after(user(BOB), 0).count(), 2);
     assert_eq!(harness.ledger.inbox().list_after(user(BOB), 1).count(), 1);
     assert_eq!(harness.ledger.inbox().list_after(user(CAROL), 0).count(), 0);
@@ -205,14 +199,14 @@ fn items_and_presence_expire_and_numbers_are_not_reused() {
     harness.submit(BOB, InboxAction::Appear(UserPresence::default())).unwrap();
     assert_eq!(harness.ledger.footprint_bytes(), used_bytes);
     harness.now += INBOX_ITEM_TTL_MS;
-    assert_eq!(harness.submit(BOB, InboxAction::Fetched { number: 1 }), Err(LedgerError::NoSuchLetter));
+    assert_eq!(harness.submit(BOB, InboxAction::Fetched { number: 1 }), Err(LedgerError::NoSuchInboxItem));
     assert!(harness.ledger.footprint_bytes() < used_bytes);
     assert_eq!(harness.submit(ALICE, offer(BOB, 1)), Ok(Some((2, InboxItemState::Open))));
 }
 
 fn offer_with_blob(to: u8, image: u8, blob: BlobRef, max_bytes: u64) -> InboxAction {
     let InboxAction::Write(item) = offer(to, image) else { unreachable!() };
-    InboxAction::OfferKept { letter: item, kept: OfferBlob { file: blob, key: String::new() }, most_bytes: max_bytes }
+    InboxAction::OfferBlob { item, blob: OfferBlob { file: blob, key: String::new() }, max_bytes }
 }
 
 #[test]
@@ -222,7 +216,7 @@ fn blob_is_retained_while_an_offer_references_it() {
     let blobs = |harness: &InboxTestHarness| harness.ledger.referenced_blobs().into_iter().collect::<Vec<_>>();
     harness.submit_with_id(ALICE, 7, offer_with_blob(BOB, 1, small, 100)).unwrap();
     harness.submit(ALICE, offer_with_blob(CAROL, 1, small, 40)).unwrap();
-    let over_quota = Err(LedgerError::TooMuchKept { most_bytes: 100 });
+    let over_quota = Err(LedgerError::StorageQuotaExceeded { max_bytes: 100 });
     assert_eq!(
         harness.submit(ALICE, offer_with_blob(BOB, 2, large, 100)),
         over_quota,
@@ -279,7 +273,7 @@ fn uploads_count_until_withdrawn_and_only_unshared_ones_are_discarded() {
         reserve(&mut harness, full_size).unwrap();
         harness.submit(ALICE, offer_with_blob(BOB, number, full_size, 100)).unwrap();
         assert_eq!(reserve(&mut harness, full_size), Ok(()), "a shared blob can be uploaded again");
-        assert_eq!(reserve(&mut harness, blob(9, 50)), Err(LedgerError::TooMuchKept { most_bytes: 100 }));
+        assert_eq!(reserve(&mut harness, blob(9, 50)), Err(LedgerError::StorageQuotaExceeded { max_bytes: 100 }));
         harness.submit(ALICE, InboxAction::Close { number: number.into() }).unwrap();
     }
     // Each offer of the same image replaces the previous blob.
@@ -364,11 +358,11 @@ fn link_view_retry_is_free_for_one_hour_and_close_withdraws_blobs() {
         id: user(LINK),
         until: UnixMillis(NOW + INBOX_ITEM_TTL_MS),
         list,
-        pictures: images,
+        images,
         views: 2,
         note: Vec::new(),
     };
-    submit_link(&mut harness, ALICE, 10, ShareLinkAction::Make { link, most_bytes: 100 }).unwrap();
+    submit_link(&mut harness, ALICE, 10, ShareLinkAction::Make { link, max_bytes: 100 }).unwrap();
     let is_due_after = |elapsed| harness.ledger.is_expiry_due(UnixMillis(NOW + elapsed));
     assert!(!is_due_after(INBOX_ITEM_TTL_MS - 1) && is_due_after(INBOX_ITEM_TTL_MS));
     for (elapsed, expected) in [(0, Ok(())), (VIEW_TTL_MS - 1, Ok(())), (VIEW_TTL_MS, Err(LedgerError::ViewOver))] {

@@ -30,7 +30,7 @@ fn random_command(history: &mut History) -> LedgerWriteCommand {
 fn with_fence(write: &LedgerWriteCommand, fence: u64) -> LedgerWriteCommand {
     let request = match write.unfenced().request.clone() {
         LedgerRequest::Image(command) => FencedRequest::Image(command),
-        LedgerRequest::Letter(command) => FencedRequest::Letter(command),
+        LedgerRequest::Inbox(command) => FencedRequest::Inbox(command),
         LedgerRequest::Link(command) => FencedRequest::Link(command),
         other => panic!("{other:?}"),
     };

@@ -77,7 +77,8 @@ pub struct ShareLinkRecord {
     /// The blob that holds the encrypted image list.
     pub list: BlobRef,
     /// The blob of each image.
-    pub pictures: BTreeMap<ImageId, BlobRef>,
+    #[serde(rename = "pictures")]
+    pub images: BTreeMap<ImageId, BlobRef>,
     /// The link's secret and intended recipient, encrypted to the owner.
     pub note: Vec<u8>,
     /// The request that created or last edited the link.
@@ -92,14 +93,14 @@ impl ShareLinkRecord {
         request_id: RequestId,
         link: &NewShareLink,
     ) -> ShareLinkRecord {
-        let images = link.pictures.iter().map(|(blob, image, _)| (*image, *blob)).collect();
+        let images = link.images.iter().map(|(blob, image, _)| (*image, *blob)).collect();
         ShareLinkRecord {
             number,
             owner,
             at: created_at,
             until: link.until,
             list: link.list,
-            pictures: images,
+            images,
             note: link.note.clone(),
             made_by: request_id,
         }
@@ -109,12 +110,12 @@ impl ShareLinkRecord {
     pub(super) fn extended(&self, request_id: RequestId, update: &NewShareLink) -> ShareLinkRecord {
         let mut link =
             ShareLinkRecord { list: update.list, note: update.note.clone(), made_by: request_id, ..self.clone() };
-        link.pictures.extend(update.pictures.iter().map(|(blob, image, _)| (*image, *blob)));
+        link.images.extend(update.images.iter().map(|(blob, image, _)| (*image, *blob)));
         link
     }
 
     pub(super) fn blobs(&self) -> impl Iterator<Item = BlobRef> {
-        self.pictures.values().copied().chain([self.list])
+        self.images.values().copied().chain([self.list])
     }
 
     /// Returns the blob with this hash, if the link references it.
@@ -123,7 +124,7 @@ impl ShareLinkRecord {
     }
 
     fn footprint_bytes(&self) -> u64 {
-        LINK_BYTES + IMAGE_BYTES * self.pictures.len() as u64 + self.note.len() as u64
+        LINK_BYTES + IMAGE_BYTES * self.images.len() as u64 + self.note.len() as u64
     }
 }
 

@@ -44,7 +44,7 @@ impl AckedLogPositions {
         if may_be_truncated || actual >= acked {
             return None;
         }
-        Some(HandshakeRejection::OldCopy { caller: member, has: actual, had: acked })
+        Some(HandshakeRejection::StaleData { caller: member, has: actual, had: acked })
     }
 }
 
@@ -60,7 +60,7 @@ pub struct AdmissionContext<'a> {
     /// The positions acknowledged to this node before the caller's TLS handshake.
     pub confirmed: &'a AckedLogPositions,
     /// Set if this node's own data is stale, in which case it rejects all callers.
-    pub old_copy: Option<StaleData>,
+    pub stale_data: Option<StaleData>,
 }
 
 impl AdmissionContext<'_> {
@@ -127,9 +127,9 @@ impl AdmissionContext<'_> {
                 here: me,
             });
         }
-        if let Some(StaleData { has, had }) = self.old_copy {
+        if let Some(StaleData { has, had }) = self.stale_data {
             // In this rejection, `caller` names the member with the stale data, which here is this node.
-            return Some(HandshakeRejection::OldCopy { caller: me, has, had });
+            return Some(HandshakeRejection::StaleData { caller: me, has, had });
         }
         None
     }
@@ -146,7 +146,7 @@ fn lacks_required_membership(membership: &Membership, hello: &PeerHandshakeReque
         // This node does not know the members yet.
         return false;
     }
-    requires_membership(hello.purpose) && !membership.places.contains_key(&hello.member)
+    requires_membership(hello.purpose) && !membership.addresses.contains_key(&hello.member)
 }
 
 /// Whether only members may connect for this purpose. There are two exceptions:
@@ -258,7 +258,7 @@ mod tests {
     fn member_missing_acked_entries_is_rejected() {
         let check = |caller, term, actual| acked_positions().check_stale_data(caller, Term(term), actual);
         let stale_error =
-            |actual| Some(HandshakeRejection::OldCopy { caller: member(2, 1), has: actual, had: log(5, 10) });
+            |actual| Some(HandshakeRejection::StaleData { caller: member(2, 1), has: actual, had: log(5, 10) });
         assert_eq!(check(member(2, 1), 5, log(5, 9)), stale_error(log(5, 9)));
         assert_eq!(check(member(2, 1), 3, log(3, 7)), stale_error(log(3, 7)), "the stale copy is from an older term");
         assert_eq!(
@@ -308,14 +308,14 @@ mod tests {
                 nodes: &[],
                 membership: &membership,
                 confirmed: &acked_positions(),
-                old_copy: None,
+                stale_data: None,
             };
-            let expected = HandshakeRejection::OldCopy { caller, has: log(5, 9), had: log(5, 10) };
+            let expected = HandshakeRejection::StaleData { caller, has: log(5, 9), had: log(5, 10) };
             assert_eq!(context.check_handshake(&hello(purpose), caller.node), Some(expected), "{purpose}");
 
             let stale_data = Some(StaleData { has: log(1, 2), had: log(1, 3) });
-            let context = AdmissionContext { confirmed: &no_acks, old_copy: stale_data, ..context };
-            let expected = HandshakeRejection::OldCopy { caller: me, has: log(1, 2), had: log(1, 3) };
+            let context = AdmissionContext { confirmed: &no_acks, stale_data, ..context };
+            let expected = HandshakeRejection::StaleData { caller: me, has: log(1, 2), had: log(1, 3) };
             assert_eq!(context.check_handshake(&hello(purpose), caller.node), Some(expected), "{purpose}");
         }
     }
@@ -385,7 +385,7 @@ mod tests {
             nodes: &[NodeId(1), NodeId(2)],
             membership: &Membership::default(),
             confirmed: &AckedLogPositions::default(),
-            old_copy: None,
+            stale_data: None,
         };
         for (caller, certified, to, expected) in [
             (2, 3, me, HandshakeRejection::NotCertified { claimed: NodeId(2), certified: NodeId(3) }),

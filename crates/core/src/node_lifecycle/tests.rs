@@ -9,7 +9,7 @@ const PEER: NodeId = NodeId(3);
 const SYNC_TIMEOUT: Duration = Duration::from_millis(400);
 
 fn settings() -> NodeRecoverySettings {
-    NodeRecoverySettings { answer_limit: SYNC_TIMEOUT / 2, ..NodeRecoverySettings::new(LOCAL) }
+    NodeRecoverySettings { response_timeout: SYNC_TIMEOUT / 2, ..NodeRecoverySettings::new(LOCAL) }
 }
 
 fn at(milliseconds: u64) -> MonotonicTime {

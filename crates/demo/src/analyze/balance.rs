@@ -44,8 +44,8 @@ pub(crate) fn node_shares(report: &RunReport) -> Vec<NodeShare> {
         let failed_count = failed_requests(report, index);
         shares.push(NodeShare {
             node: row.node,
-            response_share: row.answers as f64 / report.totals.successful.max(1) as f64,
-            request_share: (row.answers as f64 + failed_count as f64) / total_requests.max(1.0),
+            response_share: row.responses as f64 / report.totals.successful.max(1) as f64,
+            request_share: (row.responses as f64 + failed_count as f64) / total_requests.max(1.0),
             failed_count,
             capacity_share: match &capacities {
                 Some(capacities) if total_capacity > 0.0 => Some(capacities[index] / total_capacity),

@@ -92,7 +92,7 @@ pub(crate) fn median(sorted: &[f64]) -> Option<f64> {
 pub(crate) fn response_percent(report: &RunReport, node: NodeId) -> Option<f64> {
     let row = report.nodes.iter().find(|row| row.node == node)?;
     let total = report.totals.successful;
-    (total > 0).then(|| 100.0 * row.answers as f64 / total as f64)
+    (total > 0).then(|| 100.0 * row.responses as f64 / total as f64)
 }
 
 /// Returns the success rate of the runs' requests taken together.

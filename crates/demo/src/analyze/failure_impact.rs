@@ -29,8 +29,10 @@ pub struct FailurePeriodMetrics {
     /// Duration in seconds, truncated at the end of the load. `totals.duration_s` if it covers the whole load.
     pub(crate) seconds: f64,
     /// Number of successful responses.
-    pub(crate) answers: u64,
-    pub(crate) answers_per_sec: f64,
+    #[serde(rename = "answers")]
+    pub(crate) responses: u64,
+    #[serde(rename = "answers_per_sec")]
+    pub(crate) responses_per_sec: f64,
     /// Median latency of successful requests.
     pub(crate) p50_ms: Option<f64>,
     /// Maximum latency of successful requests.
@@ -270,8 +272,8 @@ impl PeriodMeter {
         let latency = self.latencies.summary();
         FailurePeriodMetrics {
             seconds,
-            answers: self.responses,
-            answers_per_sec: if spans.is_empty() { 0.0 } else { self.responses as f64 / seconds },
+            responses: self.responses,
+            responses_per_sec: if spans.is_empty() { 0.0 } else { self.responses as f64 / seconds },
             p50_ms: latency.as_ref().map(|latency| latency.p50),
             max_ms: latency.as_ref().map(|latency| latency.max),
             longest_silence_ms: spans.iter().filter_map(Span::longest_gap_ms).reduce(f64::max),
@@ -401,7 +403,7 @@ mod tests {
     #[test]
     fn empty_run_has_one_empty_period() {
         let actual = compute_periods(&[], &[], &[]);
-        assert_eq!((actual.len(), actual[0].answers, actual[0].p50_ms, actual[0].writes.clone()), (1, 0, None, None));
+        assert_eq!((actual.len(), actual[0].responses, actual[0].p50_ms, actual[0].writes.clone()), (1, 0, None, None));
     }
 
     #[test]
@@ -412,7 +414,7 @@ mod tests {
         let [normal, failure] = compute_periods(&failures, &records, &[]).try_into().unwrap();
         assert_eq!((normal.max_ms, failure.max_ms), (Some(40.0), Some(6900.0)));
         assert_eq!(
-            (normal.answers, failure.answers),
+            (normal.responses, failure.responses),
             (2, 0),
             "the response should count in normal operation, when it arrived"
         );

@@ -37,7 +37,7 @@ impl JobTimeSums {
         }
 
         // `job_time` is the time that the node reported. It is zero if the node reported none.
-        if let LoadRequestOutcome::Answered { job_time, .. } = record.outcome
+        if let LoadRequestOutcome::Responded { job_time, .. } = record.outcome
             && record.attempts.len() == 1
             && !job_time.is_zero()
         {

@@ -461,7 +461,7 @@ pub(crate) fn period_metrics(period: &FailurePeriodMetrics) -> [String; 5] {
         failed => format!("{} of {} ok", format_thousands(writes.done), format_thousands(writes.done + failed)),
     });
     [
-        format_value(period.answers_per_sec),
+        format_value(period.responses_per_sec),
         or_dash(period.p50_ms.map(format_latency)),
         or_dash(period.max_ms.map(format_latency)),
         or_dash(period.longest_silence_ms.map(format_ms)),

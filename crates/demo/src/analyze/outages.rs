@@ -226,8 +226,8 @@ fn connection_losses(
     // Even a short quiet period matters if it outlasts the run, because it may be the start of a failure. It also
     // matters if connections were refused although the node is not known to have failed.
     let outlasts_run = period.until_ms.is_none();
-    let has_unexplained_refusal = period.silence.was_refused && period.downtime(end_ms).is_none();
-    let matters_if_short = outlasts_run || has_unexplained_refusal;
+    let has_unexplained_rejection = period.silence.was_refused && period.downtime(end_ms).is_none();
+    let matters_if_short = outlasts_run || has_unexplained_rejection;
 
     let mut losses = Vec::new();
     for (from, until) in unexplained_parts(period, outages, end_ms) {

@@ -66,7 +66,8 @@ pub struct RunReport {
     pub error_examples: Vec<String>,
     pub attempts: AttemptStats,
     /// Statistics for each input image.
-    pub pictures: Vec<InputImageStats>,
+    #[serde(rename = "pictures")]
+    pub images: Vec<InputImageStats>,
     /// Verification results and cost.
     pub verification: VerificationStats,
     /// The totals that show whether the view counts of shared images are consistent. `None` without `--op share`.

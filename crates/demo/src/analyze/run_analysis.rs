@@ -144,9 +144,9 @@ pub(crate) fn analyze(manifest: &RunManifest, events: &[NodeEvent], requests: &d
         if period.seconds >= first_pass.end_s {
             // A period that covers the whole load has the headline's duration, which can extend past the last response.
             period.seconds = first_pass.statistics.duration.as_secs_f64();
-            period.answers_per_sec = metrics.requests_per_sec;
+            period.responses_per_sec = metrics.requests_per_sec;
         } else if let Some(clients) = manifest.target_in_flight {
-            period.answers_per_sec = limit_to_clients(period.answers_per_sec, clients, &first_pass.statistics);
+            period.responses_per_sec = limit_to_clients(period.responses_per_sec, clients, &first_pass.statistics);
         }
     }
     let thresholds: Vec<MetricThreshold> = manifest.thresholds.iter().filter_map(|text| text.parse().ok()).collect();
@@ -282,9 +282,9 @@ pub(super) fn summarize_requests(
     let RunManifest { tool, host, run, conditions, mut images, cluster, demo_process, verification, .. } =
         manifest.clone();
     for (index, row) in images.iter_mut().enumerate() {
-        let (responses, bytes) = statistics.by_picture.get(&index).copied().unwrap_or_default();
-        row.answers = responses;
-        row.mean_answer_bytes = bytes.checked_div(responses);
+        let (responses, bytes) = statistics.by_image.get(&index).copied().unwrap_or_default();
+        row.responses = responses;
+        row.mean_response_bytes = bytes.checked_div(responses);
     }
     let nodes = with_response_counts(cluster.nodes, statistics);
 
@@ -308,7 +308,7 @@ pub(super) fn summarize_requests(
             retries: statistics.attempts.saturating_sub(first_attempts),
             failed_by_reason: statistics.retries.clone(),
         },
-        pictures: images,
+        images,
         rights: manifest.rights.clone(),
         thresholds: ThresholdResult::evaluate_all(thresholds, &metrics),
         timeline: statistics.seconds.clone(),
@@ -353,7 +353,7 @@ fn with_response_counts(mut rows: Vec<NodeReportRow>, statistics: &RequestStatis
         }
     }
     for row in &mut rows {
-        row.answers = statistics.by_node.get(&row.node).map_or(0, |latencies| latencies.count());
+        row.responses = statistics.by_node.get(&row.node).map_or(0, |latencies| latencies.count());
     }
     rows
 }

@@ -83,7 +83,7 @@ pub(crate) struct RequestStatistics {
     /// Bytes received in correct responses.
     pub bytes_out: u64,
     /// Successful request count and response bytes, per image.
-    pub by_picture: BTreeMap<usize, (u64, u64)>,
+    pub by_image: BTreeMap<usize, (u64, u64)>,
     /// Per-second timeline.
     pub seconds: Vec<TimelineBucket>,
 }
@@ -125,7 +125,7 @@ impl RequestStatistics {
             }
         }
         match &record.outcome {
-            LoadRequestOutcome::Answered { node, bytes_out: response_bytes, .. } => {
+            LoadRequestOutcome::Responded { node, bytes_out: response_bytes, .. } => {
                 self.successful += 1;
                 self.all.record(record.latency());
                 self.service.record(record.service_time());
@@ -134,7 +134,7 @@ impl RequestStatistics {
                 self.bytes_in += record.bytes_in;
                 self.bytes_out += response_bytes;
                 if record.kind.is_job() {
-                    let (responses, bytes) = self.by_picture.entry(record.picture).or_default();
+                    let (responses, bytes) = self.by_image.entry(record.image_index).or_default();
                     *responses += 1;
                     *bytes += response_bytes;
                 }
@@ -172,7 +172,7 @@ impl RequestStatistics {
 /// Whether a failed request timed out in the client, before its first attempt.
 fn timed_out_before_sending(record: &LoadRequestRecord) -> bool {
     // If a run stored only a latency histogram, its records are reconstructed without an image or any attempts.
-    let are_attempts_recorded = record.picture != UNKNOWN_IMAGE;
+    let are_attempts_recorded = record.image_index != UNKNOWN_IMAGE;
     are_attempts_recorded && record.attempts.is_empty()
 }
 
@@ -183,7 +183,7 @@ fn describe_failure(record: &LoadRequestRecord) -> Option<String> {
             Some(format!("request {number}: node {node} returned an incorrect response: {why}"))
         }
         LoadRequestOutcome::Failed { reason, detail } => Some(format!("request {number}: {reason}: {detail}")),
-        LoadRequestOutcome::Answered { .. } | LoadRequestOutcome::NotSent => None,
+        LoadRequestOutcome::Responded { .. } | LoadRequestOutcome::NotSent => None,
     }
 }
 

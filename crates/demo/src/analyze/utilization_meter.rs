@@ -125,7 +125,7 @@ impl<'a> UtilizationMeter<'a> {
         let period_fraction = (end_s - start_s).max(0.0) / self.period_s();
         self.mean_in_flight += period_fraction;
         match record.outcome {
-            LoadRequestOutcome::Answered { node, bytes_out: download_bytes, .. } => {
+            LoadRequestOutcome::Responded { node, bytes_out: download_bytes, .. } => {
                 self.add_success(record, node, download_bytes, period_fraction);
             }
             _ => self.add_failure(record, period_fraction),

@@ -103,7 +103,7 @@ impl EventLog {
                 self.on_outage(coordinator.node, Outage::Unconfirmed, "stopped responding")
             }
             NodeEventKind::CoordinatorKnown { coordinator } => self.on_coordinator_known(event, coordinator.node),
-            NodeEventKind::HandedOver { .. } | NodeEventKind::Administered { .. } => None,
+            NodeEventKind::Transferred { .. } | NodeEventKind::Administered { .. } => None,
             kind => Some(printable(&format!("node {node}: {kind}"))),
         }
     }

@@ -455,7 +455,7 @@ fn run_node(directory: &Path, id: NodeId, seed: u64, cover: Option<PathBuf>) -> 
         id,
         config,
         first_start: BootstrapMode::Everybody,
-        place: addresses,
+        addresses,
         // No access from the LAN.
         home: None,
         secrets_from: None,

@@ -26,8 +26,9 @@ pub struct NodeReportRow {
     /// Whether the node was the coordinator at the end of the run.
     pub is_coordinator: bool,
     /// Successful responses received from this node.
-    pub answers: u64,
-    /// Jobs completed, as counted by the node. Exceeds `answers` if a response was lost.
+    #[serde(rename = "answers")]
+    pub responses: u64,
+    /// Jobs completed, as counted by the node. Exceeds `responses` if a response was lost.
     pub jobs_done: u64,
     /// Jobs rejected with `Busy`.
     pub jobs_refused: u64,

@@ -56,7 +56,7 @@ impl Side {
         let mut winners = Vec::new();
         for run in &self.runs {
             for (index, election) in run.elections.iter().enumerate() {
-                let recipient = election.result.handed_over_to;
+                let recipient = election.result.transferred_to;
                 let next = run.elections.get(index + 1);
                 let is_transfer_listed = next.is_some_and(|next| Some(next.coordinator()) == recipient);
                 if !is_transfer_listed {

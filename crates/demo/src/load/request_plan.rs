@@ -63,7 +63,7 @@ pub struct LoadTestPlan {
     pub requests_each: u32,
     pub mix: OperationMix,
     /// Number of input images, all of which can be sealed (encrypted).
-    pub pictures: usize,
+    pub images: usize,
     /// Indices of the images that can also be labeled.
     pub labelled: Vec<usize>,
 }
@@ -76,7 +76,7 @@ pub struct PlannedRequest {
     pub client: u32,
     pub id: RequestId,
     /// Index of the input image.
-    pub picture: usize,
+    pub image_index: usize,
     /// The operation. Each label is unique, so verification detects a response that belongs to another request.
     pub work: JobSpec,
 }
@@ -110,18 +110,18 @@ impl LoadTestPlan {
         // A kind of job is sent only if an `OperationMix` lists it in `job_kinds`.
         match self.job_kind(client, sequence) {
             ImageJobKind::Label if !labelable_images.is_empty() => {
-                let picture = labelable_images[pick_index(random, labelable_images.len())];
+                let image_index = labelable_images[pick_index(random, labelable_images.len())];
                 // The label's contents are arbitrary, except that the quota makes it unique to this request.
                 let usernames = vec![format!("client-{}", client + 1), "alice".to_owned(), "bob".to_owned()];
                 let work = JobSpec::Label(ImageLabel { usernames, quota: index + 1 });
-                PlannedRequest { index, client, id, picture, work }
+                PlannedRequest { index, client, id, image_index, work }
             }
             // If no image can be labeled, the client encrypts one instead.
             ImageJobKind::Seal | ImageJobKind::Label => {
-                let image_count = self.pictures;
-                let picture = pick_index(random, image_count);
+                let image_count = self.images;
+                let image_index = pick_index(random, image_count);
                 let work = JobSpec::Seal(SealedImageEncoding::Compact);
-                PlannedRequest { index, client, id, picture, work }
+                PlannedRequest { index, client, id, image_index, work }
             }
         }
     }
@@ -153,7 +153,7 @@ mod tests {
             clients: 5,
             requests_each: 40,
             mix: OperationMix::Mix,
-            pictures: 8,
+            images: 8,
             labelled: labelable,
         }
     }
@@ -171,8 +171,8 @@ mod tests {
         assert_eq!(ids.len(), 400, "request IDs must not repeat across runs");
         for (left, right) in first.iter().zip(&second) {
             assert_eq!(
-                (left.index, left.picture, left.work.operation()),
-                (right.index, right.picture, right.work.operation())
+                (left.index, left.image_index, left.work.operation()),
+                (right.index, right.image_index, right.work.operation())
             );
         }
         assert_eq!(first[3].id, all_requests(&plan(7, "a"))[3].id);
@@ -183,7 +183,7 @@ mod tests {
         let requests = all_requests(&plan(7, "a"));
         let indices: Vec<_> = requests.iter().map(|request| request.index).collect();
         assert_eq!(indices, (0..200).collect::<Vec<_>>());
-        let images: BTreeSet<_> = requests.iter().map(|request| request.picture).collect();
+        let images: BTreeSet<_> = requests.iter().map(|request| request.image_index).collect();
         assert_eq!(images.len(), 8);
         assert_eq!(requests.iter().filter(|request| request.work.operation() == ImageJobKind::Seal).count(), 100);
     }
@@ -193,7 +193,7 @@ mod tests {
         let images_for = |labelable: &[usize], operation| -> BTreeSet<usize> {
             let requests = all_requests(&LoadTestPlan { labelled: labelable.to_vec(), ..plan(7, "a") });
             let matching = requests.iter().filter(|request| request.work.operation() == operation);
-            matching.map(|request| request.picture).collect()
+            matching.map(|request| request.image_index).collect()
         };
         assert_eq!(images_for(&[1, 4], ImageJobKind::Label), [1, 4].into());
         assert_eq!(images_for(&[1, 4], ImageJobKind::Seal), (0..8).collect());
@@ -207,7 +207,7 @@ mod tests {
                 let plan = LoadTestPlan {
                     clients,
                     requests_each: 100,
-                    pictures: images,
+                    images,
                     labelled: (0..images).collect(),
                     ..plan(7, "a")
                 };
@@ -216,7 +216,8 @@ mod tests {
                 for (request, next_of_client) in requests.iter().zip(&requests[clients as usize..]) {
                     assert_ne!(is_seal(request), is_seal(next_of_client), "{clients} clients");
                 }
-                let jobs: BTreeSet<_> = requests.iter().map(|request| (request.picture, is_seal(request))).collect();
+                let jobs: BTreeSet<_> =
+                    requests.iter().map(|request| (request.image_index, is_seal(request))).collect();
                 assert_eq!(jobs.len(), 2 * images, "{clients} clients, {images} images");
             }
         }

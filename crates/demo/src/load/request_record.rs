@@ -17,7 +17,7 @@ pub(crate) struct LoadRequestRecord {
     /// The request kind. For a view, it also indicates whether the view was granted.
     pub kind: LoadRequestKind,
     /// Index of the input image.
-    pub picture: usize,
+    pub image_index: usize,
     /// The scheduled send time in the open-loop model; the actual send time in the closed-loop model.
     pub intended: Duration,
     pub sent: Duration,
@@ -45,7 +45,7 @@ pub(crate) enum LoadRequestKind {
     /// A granted view: the key was released.
     View,
     /// A denied view. With `--op share`, this may be the correct response.
-    Refusal,
+    DeniedView,
 }
 
 impl LoadRequestKind {
@@ -55,7 +55,7 @@ impl LoadRequestKind {
             LoadRequestKind::Seal => "seal",
             LoadRequestKind::Label => "label",
             LoadRequestKind::View => "view",
-            LoadRequestKind::Refusal => "refusal",
+            LoadRequestKind::DeniedView => "refusal",
         }
     }
 
@@ -67,7 +67,7 @@ impl LoadRequestKind {
     pub const fn is_job(self) -> bool {
         match self {
             LoadRequestKind::Seal | LoadRequestKind::Label => true,
-            LoadRequestKind::View | LoadRequestKind::Refusal => false,
+            LoadRequestKind::View | LoadRequestKind::DeniedView => false,
         }
     }
 }
@@ -103,7 +103,7 @@ impl RequestAttemptRecord {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum LoadRequestOutcome {
     /// Succeeded and passed verification, if it was verified.
-    Answered {
+    Responded {
         /// The node that responded.
         node: NodeId,
         /// Processing time on the node.
@@ -151,7 +151,7 @@ impl LoadRequestRecord {
     /// Returns the node that responded, if the request succeeded.
     pub fn successful_node(&self) -> Option<NodeId> {
         match self.outcome {
-            LoadRequestOutcome::Answered { node, .. } => Some(node),
+            LoadRequestOutcome::Responded { node, .. } => Some(node),
             _ => None,
         }
     }
@@ -164,7 +164,7 @@ impl LoadRequestRecord {
     /// Returns the failure code, or `None` if the request succeeded.
     pub fn failure(&self) -> Option<&str> {
         match &self.outcome {
-            LoadRequestOutcome::Answered { .. } => None,
+            LoadRequestOutcome::Responded { .. } => None,
             LoadRequestOutcome::Wrong { .. } => Some("wrong_answer"),
             LoadRequestOutcome::Failed { reason, .. } => Some(reason),
             LoadRequestOutcome::NotSent => Some("not_sent"),

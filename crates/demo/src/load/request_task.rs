@@ -1,6 +1,6 @@
 //! The task of one request: sends it, records its outcome and queues its response for verification.
 //!
-//! A job seals (encrypts) or labels an input image, the `picture`. Either way, its output image is passed on in the
+//! A job seals (encrypts) or labels an input image. Either way, its output image is passed on in the
 //! `sealed` field of a [`VerifiableOutput`].
 
 use std::panic::AssertUnwindSafe;
@@ -85,8 +85,8 @@ pub(crate) struct LoadTestContext<S> {
     /// The target of the load.
     pub service: Arc<S>,
     pub plan: LoadTestPlan,
-    /// The input images, which requests refer to by their `picture` index.
-    pub pictures: Vec<InputImage>,
+    /// The input images, which requests refer to by their index.
+    pub images: Vec<InputImage>,
     pub model: RequestArrivalModel,
     /// Selects the responses to verify.
     pub verify: ResponseVerifyMode,
@@ -148,11 +148,11 @@ impl<S: LoadTestTarget> LoadTestContext<S> {
         record: &LoadRequestRecord,
         limits: &SharedClientLimits,
     ) -> Option<VerificationJob> {
-        let VerifiableOutput { sealed: output_image, picture, work, key } = output?;
+        let VerifiableOutput { sealed: output_image, original, work, key } = output?;
         if !limits.try_select_for_verification(self.verify, record, self.plan.total()) {
             return None;
         }
-        Some(VerificationJob { index: record.index, work, picture, answer: output_image, key })
+        Some(VerificationJob { index: record.index, work, original, response: output_image, key })
     }
 
     pub(super) async fn record_not_sent(
@@ -194,8 +194,8 @@ impl<S: LoadTestTarget> LoadTestContext<S> {
         }
 
         let PlannedRequest { id, work, .. } = planned;
-        let picture = self.pictures[record.picture].clone();
-        let job = Job { id, image: picture.bytes.clone(), name: picture.name.clone(), work: work.clone() };
+        let original = self.images[record.image_index].clone();
+        let job = Job { id, image: original.bytes.clone(), name: original.name.clone(), work: work.clone() };
         let (output, times) = self.service.run_timed(job).await?;
         record.times = times;
         Ok(WorkloadResponse {
@@ -206,7 +206,7 @@ impl<S: LoadTestTarget> LoadTestContext<S> {
             bytes_out: output.image.len() as u64,
             attempts: output.attempts,
             // Only a view of a shared image has a `key`.
-            check: Some(VerifiableOutput { sealed: output.image, picture, work, key: None }),
+            check: Some(VerifiableOutput { sealed: output.image, original, work, key: None }),
         })
     }
 
@@ -217,11 +217,11 @@ impl<S: LoadTestTarget> LoadTestContext<S> {
             index: planned.index,
             client: planned.client,
             kind: planned.work.operation().into(),
-            picture: planned.picture,
+            image_index: planned.image_index,
             intended: elapsed,
             sent: elapsed,
             finished: elapsed,
-            bytes_in: self.pictures[planned.picture].bytes.len() as u64,
+            bytes_in: self.images[planned.image_index].bytes.len() as u64,
             attempts: Vec::new(),
             outcome: LoadRequestOutcome::NotSent,
             times: None,
@@ -239,7 +239,7 @@ fn store_outcome(
         Ok(WorkloadResponse { kind, node, job_time, bytes_in, bytes_out, attempts, check }) => {
             record.kind = kind;
             record.bytes_in = bytes_in;
-            record.outcome = LoadRequestOutcome::Answered { node, job_time, bytes_out };
+            record.outcome = LoadRequestOutcome::Responded { node, job_time, bytes_out };
             record.attempts = attempts.into_iter().map(attempt_record).collect();
             check
         }

@@ -126,9 +126,9 @@ pub(crate) struct VerificationJob {
     /// The requested operation.
     pub work: JobSpec,
     /// The input image.
-    pub picture: InputImage,
+    pub original: InputImage,
     /// The image that the cluster returned.
-    pub answer: Bytes,
+    pub response: Bytes,
     /// The key released to a recipient, if any, which is then used to unseal the image.
     pub key: Option<DataKey>,
 }
@@ -273,7 +273,7 @@ fn run_worker(
 }
 
 fn verify(checker: &dyn ResponseChecker, job: &VerificationJob) -> Result<(), String> {
-    let VerificationJob { picture: original, answer: response, .. } = job;
+    let VerificationJob { original, response, .. } = job;
     match &job.key {
         Some(key) => checker.opens(key, original, response),
         None => checker.check(&job.work, original, response),
@@ -285,7 +285,7 @@ impl VerificationQueue {
     pub async fn submit(&self, job: VerificationJob) -> Duration {
         let started_at = now();
         // The budget counts the response's whole buffer, which may be larger than the response.
-        let buffer_bytes = max_capacity(job.answer.len() as u64);
+        let buffer_bytes = max_capacity(job.response.len() as u64);
         // A response larger than the whole budget takes all of it. Asking for more would wait forever.
         let size_kib = buffer_bytes.div_ceil(1024).clamp(1, u64::from(MAX_QUEUE_KIB)) as u32;
         // Only a wait for a full queue counts as backpressure, not the ordinary cost of queueing.
@@ -373,8 +373,8 @@ mod tests {
         VerificationJob {
             index,
             work: JobSpec::Seal(SealedImageEncoding::Compact),
-            picture: image,
-            answer: response,
+            original: image,
+            response,
             key: None,
         }
     }

@@ -140,7 +140,7 @@ impl<'a> MergedRun<'a> {
             let renumbered = rows().map(move |record| LoadRequestRecord {
                 index: record.index.saturating_add(request_offset).min(MAX_REQUEST_INDEX),
                 client: record.client.saturating_add(client_offset).min(MAX_CLIENT_INDEX),
-                picture: image_indices.get(record.picture).copied().unwrap_or(UNKNOWN_IMAGE),
+                image_index: image_indices.get(record.image_index).copied().unwrap_or(UNKNOWN_IMAGE),
                 intended: record.intended + delay,
                 sent: record.sent + delay,
                 finished: record.finished + delay,

@@ -120,7 +120,7 @@ impl HistogramRequests {
             index,
             client: 0,
             kind: request.kind,
-            picture: UNKNOWN_IMAGE,
+            image_index: UNKNOWN_IMAGE,
             intended: sent,
             sent,
             finished,
@@ -156,9 +156,11 @@ impl RequestSource for HistogramRequests {
         Box::new(requests.zip(0..).map(move |(timed_request, index)| {
             let (request, finished) = timed_request;
             let outcome = match request.node {
-                Some(node) => {
-                    LoadRequestOutcome::Answered { node, job_time: Duration::ZERO, bytes_out: self.mean_response_bytes }
-                }
+                Some(node) => LoadRequestOutcome::Responded {
+                    node,
+                    job_time: Duration::ZERO,
+                    bytes_out: self.mean_response_bytes,
+                },
                 None => failed_outcome(reasons.next().unwrap_or("unknown")),
             };
             self.to_record(index, request, finished, outcome)

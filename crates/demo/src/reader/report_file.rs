@@ -119,7 +119,7 @@ fn to_manifest(report: RunReport, silences: Vec<Silence>, has_gaps: bool) -> Run
     RunManifest {
         planned: has_fixed_count.then_some(report.totals.planned),
         target_in_flight: has_one_request_per_client.then_some(run.clients),
-        images: report.pictures,
+        images: report.images,
         node_settings: report.node_settings,
         inherited_conditions: report.effective_conditions,
         warnings: report.warnings,
@@ -231,7 +231,7 @@ fn read_requests(
     // The timeline has one entry per second of the measured load. The times of warm-up rows count from the start of the
     // warm-up, so they can be later by its length.
     let max_end = Duration::from_secs(report.timeline.len() as u64) + report.conditions.warm_up();
-    let csv = RequestCsv::open(directory, &report.pictures, max_end);
+    let csv = RequestCsv::open(directory, &report.images, max_end);
     let csv = csv.map_err(|error| RecordedRunError::from_io(&path, error))?;
     if !matches_report(&csv, report) {
         return Err(RecordedRunError::damaged(&path, format!("its requests differ from those in {REPORT_FILE}")));

@@ -62,7 +62,7 @@ impl RowFormat {
         }
 
         // Only a job uses the image that was planned for the request. A view of a shared image does not.
-        let image = if record.kind.is_job() { self.image_cells.get(record.picture) } else { None };
+        let image = if record.kind.is_job() { self.image_cells.get(record.image_index) } else { None };
         let error = record.failure().map(text_cell);
         write!(out, ",{},{},{},{},", record.bytes_in, OrEmpty(bytes_out), OrEmpty(error), OrEmpty(image))?;
         write_attempt_log(out, &record.attempts)?;
@@ -90,7 +90,7 @@ impl RowFormat {
         let responder = parse_node(node?);
         let detail = detail.unwrap_or_default();
         let outcome = match outcome? {
-            "success" => LoadRequestOutcome::Answered {
+            "success" => LoadRequestOutcome::Responded {
                 node: responder?,
                 job_time: parse_decimal(job_time?, MILLISECOND_DECIMALS)?,
                 bytes_out: parse_number::<u32>(bytes_out?)?.into(),
@@ -119,7 +119,7 @@ impl RowFormat {
             index: parse_number::<u64>(request?)?.checked_sub(1)?,
             client: parse_number::<u32>(client?)?.checked_sub(1)?,
             kind: LoadRequestKind::from_name(operation?)?,
-            picture: self.image_indices.get(image?).copied().unwrap_or(UNKNOWN_IMAGE),
+            image_index: self.image_indices.get(image?).copied().unwrap_or(UNKNOWN_IMAGE),
             intended,
             sent: finished.checked_sub(service_time)?,
             finished,
@@ -145,7 +145,7 @@ struct OutcomeCells {
 impl OutcomeCells {
     fn new(outcome: &LoadRequestOutcome) -> Self {
         match outcome {
-            LoadRequestOutcome::Answered { node, job_time, bytes_out } => Self {
+            LoadRequestOutcome::Responded { node, job_time, bytes_out } => Self {
                 outcome: "success",
                 node: Some(*node),
                 job_time: Some(millis(*job_time)),

@@ -107,9 +107,11 @@ pub struct InputImageStats {
     pub height: u32,
     pub bytes: u64,
     /// Number of successful responses for this image.
-    pub answers: u64,
+    #[serde(rename = "answers")]
+    pub responses: u64,
     /// Mean response size.
-    pub mean_answer_bytes: Option<u64>,
+    #[serde(rename = "mean_answer_bytes")]
+    pub mean_response_bytes: Option<u64>,
 }
 
 /// The conditions of a run, for the report.
@@ -216,7 +218,7 @@ pub(crate) fn describe_request_kind(name: &str) -> &str {
         Some(LoadRequestKind::Seal) => "encryption",
         Some(LoadRequestKind::Label) => "labeling",
         Some(LoadRequestKind::View) => "view",
-        Some(LoadRequestKind::Refusal) => "denied view",
+        Some(LoadRequestKind::DeniedView) => "denied view",
         None => name,
     }
 }

@@ -54,7 +54,7 @@ pub(super) fn elections(report: &RunReport) -> Section {
 }
 
 fn ranking_row(Election { at_s, result }: &Election) -> [String; 6] {
-    let successor = result.handed_over_to.map(|node| format!(", then node {node}")).unwrap_or_default();
+    let successor = result.transferred_to.map(|node| format!(", then node {node}")).unwrap_or_default();
     let candidates = result.standings.iter().map(|candidate| describe_candidate(result, candidate));
     [
         format_time(*at_s),
@@ -132,7 +132,7 @@ mod tests {
         let mut report = sample_report().with_derived_conditions();
         let counts = [("load_query", 1), ("load_response", 2), ("ok", 4), ("vote_request", 8), ("coordinator", 16)];
         report.election_messages.insert(2, counts.map(|(name, count)| (name.to_owned(), count)).into());
-        report.elections[1].result.handed_over_to = Some(NodeId(3));
+        report.elections[1].result.transferred_to = Some(NodeId(3));
         let expected = ["nodes 2, 3 (2 of 3) 23.4 ms 31 3", "2.18 s 4 8 16", "node 2, then node 3"];
         assert_phrases(&elections(&report).to_text(), &expected);
     }

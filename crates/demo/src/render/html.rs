@@ -170,7 +170,7 @@ mod tests {
         let mut report = sample_report();
         let hostile = "</script><b>x</b>";
         for text in [
-            &mut report.pictures[0].name,
+            &mut report.images[0].name,
             &mut report.nodes[0].address,
             &mut report.error_examples[0],
             &mut report.notes[0],

@@ -256,7 +256,7 @@ pub(super) fn errors(report: &RunReport) -> Section {
 }
 
 pub(super) fn images(report: &RunReport) -> Section {
-    let rows = report.pictures.iter().map(image_row);
+    let rows = report.images.iter().map(image_row);
     let table = Table::new(["Image", "Format", "Pixels", "Size", "Responses", "Mean output"])
         .max_rows(20)
         .into_block_with_rows(rows);
@@ -270,8 +270,8 @@ fn image_row(image: &InputImageStats) -> [String; 6] {
         image.format.to_owned(),
         or_dash(pixels),
         format_size(image.bytes),
-        format_thousands(image.answers),
-        or_dash(image.mean_answer_bytes.map(format_size)),
+        format_thousands(image.responses),
+        or_dash(image.mean_response_bytes.map(format_size)),
     ]
 }
 
@@ -442,7 +442,7 @@ fn node_row(report: &RunReport, row: &NodeReportRow, share: &NodeShare) -> Vec<C
         or_dash(delay_ms.map(|ms| format!("{ms} ms"))).into(),
         or_dash(share.capacity_share.map(format_share)).into(),
         format_share(share.response_share).into(),
-        format_thousands(row.answers).into(),
+        format_thousands(row.responses).into(),
     ];
 
     // These values come from the node's own status. Every status reports some memory use, so zero means that no

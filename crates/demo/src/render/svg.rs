@@ -340,7 +340,7 @@ impl<'a> RunTimeline<'a> {
             let baseline = (top + bottom) / 2.0 + BASELINE_OFFSET;
             canvas.shifted_text((0.0, baseline), -LANE_NAME_GAP, "end", &format!("node {node}"));
             let fill = Fill::Color { color: node_color(position), class: "lane" };
-            let tooltip = format!("node {node}: {}", format_count(row.answers, "response"));
+            let tooltip = format!("node {node}: {}", format_count(row.responses, "response"));
             canvas.rect([0.0, top, 1.0, bottom], fill, &tooltip);
 
             let lane = Lane { node, top, bottom, baseline };

@@ -99,7 +99,7 @@ fn load_settings(plan: &RunPlan) -> LoadTestSettings {
     }
 }
 
-/// Describes an input image. The statistics of its responses (`answers`) are filled in when the report is computed.
+/// Describes an input image. The statistics of its responses are filled in when the report is computed.
 fn initial_image_stats(image: &InputImage) -> InputImageStats {
     let (width, height) = image.size;
     InputImageStats {
@@ -108,8 +108,8 @@ fn initial_image_stats(image: &InputImage) -> InputImageStats {
         width,
         height,
         bytes: image.bytes.len() as u64,
-        answers: 0,
-        mean_answer_bytes: None,
+        responses: 0,
+        mean_response_bytes: None,
     }
 }
 

@@ -51,7 +51,7 @@ async fn inject_failures_and_print_events(prepared: &PreparedLoadTest, start_uni
     let injects_failures = plan.failures == FailureInjectionMode::Scenario;
     let idle_since = now();
     let notice = running_notice(prepared);
-    let live_stats = &prepared.answers;
+    let live_stats = &prepared.live_stats;
     let run_totals = live_stats.totals().map(format_totals).unwrap_or_default();
     let elapsed_at_start = Duration::ZERO;
     let mut random_failures = RandomFailureScheduler::new(plan.seed, elapsed_at_start);

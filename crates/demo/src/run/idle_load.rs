@@ -86,7 +86,7 @@ fn has_distinct_configured_loads(prepared: &PreparedLoadTest) -> bool {
 /// Sends the smallest image now and then. The jobs are recorded as warm-up requests, so they appear in the dashboard's
 /// charts but not in the run's totals.
 pub(super) async fn send_light_traffic(prepared: &PreparedLoadTest) {
-    let PreparedLoadTest { cluster, pictures: images, answers: live_stats, .. } = prepared;
+    let PreparedLoadTest { cluster, images, live_stats, .. } = prepared;
     let Some(image) = images.iter().min_by_key(|image| image.bytes.len()) else { return };
     loop {
         let id = RequestId(rand::random());

@@ -157,7 +157,7 @@ async fn run_measured_load(
     down: &mut NodesDown,
     stop_sender: &watch::Sender<bool>,
 ) {
-    let PreparedLoadTest { progress, answers: live_stats, .. } = prepared;
+    let PreparedLoadTest { progress, live_stats, .. } = prepared;
     // Of these three futures, only `clients_done` ever completes.
     let load_phase = signals.run_until_interrupted(async {
         tokio::select! {
@@ -216,7 +216,7 @@ impl<S: RecordSink> ResponseThreads<S> {
         let worker_count = verification_workers::worker_count(prepared.host.cores);
         let (queue, workers) = verification_workers::spawn_workers(Arc::new(image_checker(prepared)), worker_count)?;
         let verdicts = queue.verdicts.clone();
-        let live_stats = prepared.answers.clone();
+        let live_stats = prepared.live_stats.clone();
         let (record_sender, recorder) = RequestRecorder::start(sink, verdicts.clone(), live_stats, warm_up)?;
         Ok((ResponseThreads { recorder, verdicts, workers, worker_count }, queue, record_sender))
     }
@@ -264,7 +264,7 @@ fn client_context(
     LoadTestContext {
         service: Arc::new(cluster.clone()),
         plan: load_plan,
-        pictures: prepared.pictures.clone(),
+        images: prepared.images.clone(),
         model,
         verify: prepared.plan.arguments.verify,
         queue,
@@ -285,7 +285,7 @@ fn stop_watcher(prepared: &PreparedLoadTest, watcher: &JoinHandle<()>, start_uni
 }
 
 fn request_plan(prepared: &PreparedLoadTest) -> LoadTestPlan {
-    let PreparedLoadTest { plan, run, pictures, .. } = prepared;
+    let PreparedLoadTest { plan, run, images, .. } = prepared;
     let arguments = &plan.arguments;
     // Two machines can have the same run ID. Adding the machine's index keeps their request IDs distinct.
     let run_id = match arguments.share {
@@ -299,8 +299,8 @@ fn request_plan(prepared: &PreparedLoadTest) -> LoadTestPlan {
         // With `--duration`, only the time limits the number of requests.
         requests_each: if arguments.duration.is_some() { u32::MAX } else { run.requests_each },
         mix: plan.arguments.op,
-        pictures: pictures.len(),
-        labelled: (0..pictures.len()).filter(|&index| pictures[index].takes_label).collect(),
+        images: images.len(),
+        labelled: (0..images.len()).filter(|&index| images[index].takes_label).collect(),
     }
 }
 
@@ -415,7 +415,7 @@ fn warm_up_stage(context: &LoadTestContext<Cluster>, limits: &SharedClientLimits
     let warm_up = LoadTestContext {
         service: context.service.clone(),
         plan: LoadTestPlan { run_id, requests_each: u32::MAX, ..context.plan.clone() },
-        pictures: context.pictures.clone(),
+        images: context.images.clone(),
         model: context.model,
         verify: ResponseVerifyMode::None,
         queue: context.queue.clone(),

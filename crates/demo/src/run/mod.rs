@@ -163,7 +163,7 @@ pub(crate) async fn run(arguments: &DemoArguments, signals: &ShutdownSignalWatch
 }
 
 fn show_on_live_page(prepared: &PreparedLoadTest, report: &RunReport) {
-    let live_stats = &prepared.answers;
+    let live_stats = &prepared.live_stats;
     let summary = dashboard::final_summary(&report.story, prepared.plan.arguments.op);
     live_stats.set_final_totals(headline::run_totals(&report.metrics));
     live_stats.finish(with_report_path(summary, &prepared.directory));
@@ -212,10 +212,10 @@ fn collect_measurements(
 
 /// Whether an event from before the load may be needed to know the nodes' states and roles.
 fn describes_state(event: &NodeEvent) -> bool {
-    use NodeEventKind::{CoordinatorKnown, Elected, HandedOver, LinkFaults, StateChanged};
+    use NodeEventKind::{CoordinatorKnown, Elected, LinkFaults, StateChanged, Transferred};
     matches!(
         event.what,
-        StateChanged { .. } | Elected(_) | CoordinatorKnown { .. } | HandedOver { .. } | LinkFaults { .. }
+        StateChanged { .. } | Elected(_) | CoordinatorKnown { .. } | Transferred { .. } | LinkFaults { .. }
     )
 }
 

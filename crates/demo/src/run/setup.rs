@@ -69,7 +69,7 @@ pub(crate) struct PreparedLoadTest {
     /// Output directory.
     pub directory: PathBuf,
     /// The images to send.
-    pub pictures: Vec<InputImage>,
+    pub images: Vec<InputImage>,
     /// Notes for the report.
     pub notes: Vec<String>,
     /// The progress bar and status lines.
@@ -84,7 +84,7 @@ pub(crate) struct PreparedLoadTest {
     /// The users and their images, with `--op share`.
     pub share: Option<Arc<ShareWorkload>>,
     /// Response statistics for the live page.
-    pub answers: SharedRequestStats,
+    pub live_stats: SharedRequestStats,
     /// The live page, served until dropped.
     pub page: Option<DashboardServer>,
     /// The demo's local nodes, stopped on drop. `None` for an attached cluster.
@@ -168,14 +168,14 @@ async fn start_and_connect(plan: RunPlan) -> Result<(PreparedLoadTest, RunManife
         max_in_flight,
         host,
         directory,
-        pictures: images,
+        images,
         notes,
         progress,
         cluster,
         behind_links: load_client,
         observer,
         share: None,
-        answers: live_stats,
+        live_stats,
         page,
         own: local_cluster,
     };
@@ -421,9 +421,9 @@ pub(super) async fn wait_for_all_nodes(
 
 /// Registers a user for each client, for `--op share`.
 async fn register_users(prepared: &PreparedLoadTest) -> Result<ShareWorkload> {
-    let PreparedLoadTest { plan, run, pictures, cluster, progress, .. } = prepared;
+    let PreparedLoadTest { plan, run, images, cluster, progress, .. } = prepared;
     let workload = ShareWorkloadPlan { seed: plan.seed, clients: run.clients, requests_each: run.requests_each };
-    let share = ShareWorkload::setup(workload, cluster.clone(), pictures.clone(), &run.id).await?;
+    let share = ShareWorkload::setup(workload, cluster.clone(), images.clone(), &run.id).await?;
     progress.println(&format!(
         "{} registered; {} of them will encrypt {}",
         format_count(run.clients.into(), "user"),

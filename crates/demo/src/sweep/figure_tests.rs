@@ -32,9 +32,9 @@ fn failover_report() -> RunReport {
     report
 }
 
-fn handed_over_to(node: u16) -> RunReport {
+fn transferred_to(node: u16) -> RunReport {
     let mut report = failover_report();
-    report.elections[1].result.handed_over_to = Some(NodeId(node));
+    report.elections[1].result.transferred_to = Some(NodeId(node));
     report
 }
 
@@ -111,7 +111,7 @@ fn load_figures_keep_their_names_and_units() {
     let latency = json!({"min": 1, "mean": 2, "p50": 3, "p90": 4, "p95": 5, "p99": 6, "p999": 7, "max": 8});
     report.metrics.latency_ms = serde_json::from_value(latency).unwrap();
     // The run has 60 responses.
-    report.nodes[1].answers = 15;
+    report.nodes[1].responses = 15;
     let concurrency = report.concurrency.as_mut().unwrap();
     concurrency.limited_by = Bottleneck::Link;
     concurrency.utilization.nodes =
@@ -129,7 +129,7 @@ fn load_figures_keep_their_names_and_units() {
 
 #[test]
 fn winner_is_least_loaded_only_if_no_candidate_has_less_load() {
-    let runs = [failover_report(), handed_over_to(1), failover_report(), failover_report()].map(RunMeasurements::from);
+    let runs = [failover_report(), transferred_to(1), failover_report(), failover_report()].map(RunMeasurements::from);
     let results = sweep(&[(Axis::ELECTION, "load,raft")], 2, &runs);
     assert_eq!(column(&results, "runs", "winner"), json!([2, 1, 2, 2]));
     assert_eq!(column(&results, "runs", "winner_load"), json!([0.25, 0.51, 0.25, 0.25]));
@@ -142,7 +142,7 @@ fn winner_is_least_loaded_only_if_no_candidate_has_less_load() {
 
 #[test]
 fn replaced_coordinator_is_not_a_candidate() {
-    let mut report = handed_over_to(1);
+    let mut report = transferred_to(1);
     // Only node 2 has less load than node 1.
     let election = &mut report.elections[1].result;
     election.vacancy = Some(election.coordinator);

@@ -122,7 +122,7 @@ fn measure(report: &RunReport) -> (BTreeMap<String, f64>, Vec<Winner>) {
     for election in elections {
         // The least-loaded node cannot win the vote if its log is behind. The elected node then transfers the
         // leadership to it, and the recipient counts as the winner.
-        let final_coordinator = election.handed_over_to.unwrap_or(election.coordinator.node);
+        let final_coordinator = election.transferred_to.unwrap_or(election.coordinator.node);
         // The coordinator that the election replaced does not count as a candidate.
         let replaced = election.vacancy.map(|former_coordinator| former_coordinator.node);
         let candidates: Vec<_> =

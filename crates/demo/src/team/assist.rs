@@ -293,7 +293,7 @@ impl Assistant {
         let (prepared, manifest) = prepare_run(arguments.resolve()?).await?;
         // Only the lead fails nodes. On an assistant, this call just refreshes the nodes' states.
         let nodes_down = NodesDown::begin(&prepared).await?;
-        self.post(AssistantState::Ready { images_checksum: images_checksum(&prepared.pictures) });
+        self.post(AssistantState::Ready { images_checksum: images_checksum(&prepared.images) });
         while !self.is_time_to_start() {
             self.board.check_contact()?;
             tick().await;

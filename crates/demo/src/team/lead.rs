@@ -180,7 +180,7 @@ impl Lead {
         let team_flag = arguments.team.as_ref().map(|name| format!(" --team {name}")).unwrap_or_default();
         let hint = format!("run `demo --attach --assist{team_flag}` on each other machine");
         self.gather(plan.machines as usize, arguments.wait.unwrap_or(DEFAULT_WAIT), &hint).await?;
-        self.wait_until_ready(&images_checksum(&prepared.pictures)).await?;
+        self.wait_until_ready(&images_checksum(&prepared.images)).await?;
 
         // Remove an earlier run from the directory, but keep the part that this machine has just prepared.
         announce_replacement(&self.directory, &prepared);

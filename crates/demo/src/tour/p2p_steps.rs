@@ -61,7 +61,7 @@ impl DemoTourContext<'_> {
         ensure!(lowest_progress.into_inner() > first_attempt_bytes, "the second attempt restarted instead of resuming");
 
         ensure!(fs::read(&download_path)? == photo.sealed.bytes, "Bob's file differs from Alice's");
-        let offer_item = users.alice.inbox_item(item_number).await?.letter;
+        let offer_item = users.alice.inbox_item(item_number).await?.item;
         let state = offer_item.state;
         ensure!(state == InboxItemState::Fetched, "unexpected offer state: {state:?}");
         self.narrator.add_paragraph(format!(
@@ -85,8 +85,8 @@ impl DemoTourContext<'_> {
         let request = users.mallory.request_views(&photo.sealed, REQUESTED_VIEWS).await?;
         let item_number = request.number.context("the request has no number")?;
         let response = users.alice.inbox_item(item_number).await?;
-        let request_item = &response.letter;
-        let image_name = response.picture.context("the request has no image name")?;
+        let request_item = &response.item;
+        let image_name = response.image_name.context("the request has no image name")?;
         ensure!(image_name == photo.original.name, "the request is for the wrong image: {image_name}");
 
         let approval = InboxRequest::Approve { number: item_number, views: Some(GRANTED_VIEWS) };

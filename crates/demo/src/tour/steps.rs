@@ -425,7 +425,7 @@ impl DemoTourContext<'_> {
 
     async fn lease_view(&mut self, users: &TourUsers, photo: &TourPhoto) -> Result<()> {
         self.narrator.start_step("Bob reserves his last view for offline use");
-        let ViewLeaseReceipt { until: expires, answer: response } =
+        let ViewLeaseReceipt { until: expires, response } =
             users.bob.lease(&photo.sealed, LEASED_VIEWS, LEASE_TTL).await?;
         let balance = response.right.context("the response does not include the remaining views")?;
         let granted = BOBS_VIEWS + EXTRA_VIEWS;

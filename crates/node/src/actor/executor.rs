@@ -107,7 +107,7 @@ fn execute_election(host: &impl NodeHost, effect: &ElectionEffect) {
         ElectionEffect::Campaign { campaign, term, vacancy, ref members } => {
             start_campaign(host, campaign, term, vacancy, members);
         }
-        ElectionEffect::HandOver { to, term, with_entries: waits_for_entries_in_flight, .. } => {
+        ElectionEffect::Transfer { to, term, with_entries: waits_for_entries_in_flight, .. } => {
             let raft = host.raft().clone();
             host.spawn(Box::pin(async move {
                 let result = if waits_for_entries_in_flight {
@@ -117,7 +117,7 @@ fn execute_election(host: &impl NodeHost, effect: &ElectionEffect) {
                 };
                 match result {
                     Ok(()) => None,
-                    Err(error) => Some(ElectionInput::HandOverRefused { term, why: error.to_string() }.into()),
+                    Err(error) => Some(ElectionInput::TransferRefused { term, why: error.to_string() }.into()),
                 }
             }));
         }
@@ -132,10 +132,10 @@ fn execute_election(host: &impl NodeHost, effect: &ElectionEffect) {
         ElectionEffect::AskFinding { .. }
         | ElectionEffect::CoordinatorConfirmed(_)
         | ElectionEffect::CoordinatorLost
-        | ElectionEffect::HandedOver { .. }
+        | ElectionEffect::Transferred { .. }
         | ElectionEffect::Decided(_)
         | ElectionEffect::CampaignRefused { .. }
-        | ElectionEffect::HandOverRefused { .. }
+        | ElectionEffect::TransferRefused { .. }
         | ElectionEffect::Alarm(_)
         | ElectionEffect::Waiting { .. } => {}
     }

@@ -49,7 +49,7 @@ impl NodeHost for ActorHost<'_> {
             ElectionMessage::Election { .. } => "election",
             ElectionMessage::Ok { .. } => "ok",
             ElectionMessage::Coordinator { .. } => "coordinator",
-            ElectionMessage::HandingOver { .. } => "handing_over",
+            ElectionMessage::Transferring { .. } => "handing_over",
         };
         self.raft().votes().count_sent(metric_label);
         if let Err(error) = self.actor.peers.election(to, message) {
@@ -87,7 +87,7 @@ impl NodeHost for ActorHost<'_> {
 
     fn addresses(&self, member: MemberId) -> Option<MemberAddresses> {
         if member == self.actor.shared.member {
-            let own_addresses = self.actor.shared.place.clone();
+            let own_addresses = self.actor.shared.addresses.clone();
             return Some(own_addresses);
         }
         // The peer with this node ID may be a different member, e.g. a replacement.

@@ -67,12 +67,12 @@ impl NodeActor {
                 let next_term = term.0 + 1;
                 detail!(Info, "node {}: requesting pre-votes for term {}", self.node_id(), next_term);
             }
-            ElectionEffect::HandOver { to, cause, .. } => {
+            ElectionEffect::Transfer { to, cause, .. } => {
                 detail!(Info, "node {}: transferring leadership to node {}: {cause}", self.node_id(), to.node);
             }
-            ElectionEffect::HandedOver { from, to, cause, took } => {
+            ElectionEffect::Transferred { from, to, cause, took } => {
                 let took_micros = took.as_micros() as u64;
-                let event = NodeEventKind::HandedOver { coordinator: from, to, cause, took_micros };
+                let event = NodeEventKind::Transferred { coordinator: from, to, cause, took_micros };
                 shared.record(Level::Info, event);
             }
             ElectionEffect::FallSilent => detail!(
@@ -94,9 +94,9 @@ impl NodeActor {
                 let event = NodeEventKind::CampaignRefused { campaign_term: term, why };
                 shared.record(Level::Warn, event);
             }
-            ElectionEffect::HandOverRefused { to, term, why } => {
+            ElectionEffect::TransferRefused { to, term, why } => {
                 let coordinator = ElectedCoordinator { term, node: self.node_id() };
-                let event = NodeEventKind::HandOverRefused { coordinator, to, why };
+                let event = NodeEventKind::TransferRefused { coordinator, to, why };
                 shared.record(Level::Warn, event);
             }
             ElectionEffect::Alarm(text) => self.report_alarm(text),

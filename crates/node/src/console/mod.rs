@@ -83,8 +83,8 @@ pub fn show_event(node: NodeId, level: Level, event: &NodeEventKind) {
 
 fn describe_event(node: NodeId, event: &NodeEventKind) -> Option<String> {
     use NodeEventKind::{
-        CampaignRefused, CoordinatorKnown, Elected, HandOverRefused, HandedOver, PeerBack, PeerSilent, Recovered,
-        StateChanged, Suspected,
+        CampaignRefused, CoordinatorKnown, Elected, PeerBack, PeerSilent, Recovered, StateChanged, Suspected,
+        TransferRefused, Transferred,
     };
     let text = match event {
         StateChanged { to: NodeState::Failed, why, .. } => format!("node {node} failed: {why}"),
@@ -93,10 +93,10 @@ fn describe_event(node: NodeId, event: &NodeEventKind) -> Option<String> {
         StateChanged { .. }
         | Elected(_)
         | CoordinatorKnown { .. }
-        | HandedOver { .. }
+        | Transferred { .. }
         | Suspected { .. }
         | CampaignRefused { .. }
-        | HandOverRefused { .. }
+        | TransferRefused { .. }
         | PeerSilent { .. }
         | PeerBack { .. } => return None,
         event => event.to_string(),

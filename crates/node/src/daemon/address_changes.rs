@@ -1,7 +1,7 @@
 //! Watches for members that advertise other addresses than the membership records, and reports them to the leader.
 //!
 //! A member's *recorded* addresses are those in the Raft membership. Its *advertised* addresses are those that it uses
-//! now (`shared.place` for this node). The member has *moved* if the two differ.
+//! now (`shared.addresses` for this node). The member has *moved* if the two differ.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -43,9 +43,9 @@ impl AddressTracker {
         let AddressTracker { shared, memberships, peers } = &self;
         let mut ticker = Ticker::new(CHECK_INTERVAL);
         loop {
-            let advertised_address = &shared.place.peer;
+            let advertised_address = &shared.addresses.peer;
             let recorded_address =
-                memberships.borrow().places.get(&shared.member).map(|addresses| addresses.peer.clone());
+                memberships.borrow().addresses.get(&shared.member).map(|addresses| addresses.peer.clone());
             let moved_from = recorded_address.filter(|address| address != advertised_address);
             let is_back_in_cluster = moved_from.is_none() && is_coordinator_reachable(shared);
             if is_back_in_cluster {
@@ -75,9 +75,9 @@ impl AddressTracker {
         let mut ticker = Ticker::new(CHECK_INTERVAL);
         loop {
             ticker.tick().await;
-            let recorded = memberships.borrow().places.get(&shared.member).cloned();
+            let recorded = memberships.borrow().addresses.get(&shared.member).cloned();
             if let Some(recorded) = recorded
-                && is_on_other_computer(&recorded, &shared.place)
+                && is_on_other_computer(&recorded, &shared.addresses)
                 && peers.responds_at(shared.member, &recorded.peer).await
             {
                 return copy_error(shared.node(), &recorded);
@@ -88,11 +88,11 @@ impl AddressTracker {
     /// Returns each member whose advertised addresses differ from the membership, with those addresses.
     fn find_moved_members(&self) -> Vec<(MemberId, MemberAddresses)> {
         let AddressTracker { shared, memberships, peers } = self;
-        let recorded_addresses = memberships.borrow().places.clone();
+        let recorded_addresses = memberships.borrow().addresses.clone();
         let mut moved = Vec::new();
         for (member, recorded) in recorded_addresses {
             let advertised =
-                if member == shared.member { Some(shared.place.clone()) } else { peers.verified_addresses(member) };
+                if member == shared.member { Some(shared.addresses.clone()) } else { peers.verified_addresses(member) };
             let Some(advertised) = advertised else { continue };
             // Ignore wildcard addresses and changes between loopback and non-loopback: other members may be unable to reach
             // the new address.

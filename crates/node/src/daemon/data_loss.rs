@@ -51,9 +51,9 @@ pub async fn stop_if_data_is_stale(
         }
 
         let StaleData { has: log_end, had: once_acknowledged } = stale_data;
-        let reason = HandshakeRejection::OldCopy { caller: member, has: log_end, had: once_acknowledged }.to_string();
+        let reason = HandshakeRejection::StaleData { caller: member, has: log_end, had: once_acknowledged }.to_string();
         // A closed mailbox means that the node is already stopping.
-        let _ = actor.send(NodeCoreEvent::from(election::ElectionInput::OldCopy { why: reason })).await;
+        let _ = actor.send(NodeCoreEvent::from(election::ElectionInput::StaleData { why: reason })).await;
     }
     std::future::pending().await
 }

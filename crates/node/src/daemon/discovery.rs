@@ -137,7 +137,7 @@ impl Discovery {
     /// Opens the listeners on `host` that are not open yet.
     async fn open(&mut self, host: IpAddr, audience: Audience) -> io::Result<()> {
         let bind = |port| spawn_blocking(move || net::listen(SocketAddr::new(host, port), MAX_CONNECTIONS.into()));
-        let own_addresses = &self.node.shared.place;
+        let own_addresses = &self.node.shared.addresses;
         if let Entry::Vacant(entry) = self.client_listeners.entry(host) {
             let socket = bind(own_addresses.http.port()).await??;
             let listener = HttpListener { listener: socket, settings: self.http.clone() };

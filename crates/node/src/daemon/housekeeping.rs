@@ -118,13 +118,13 @@ pub fn load_secrets(options: &NodeOptions, lan_addresses: &[IpAddr]) -> Result<N
     if let Some(bundle) = &options.config.secrets {
         return secrets::load_bundle(bundle, options.id);
     }
-    let addresses: Vec<IpAddr> = lan_addresses.iter().copied().chain(network_host(&options.place.http)).collect();
+    let addresses: Vec<IpAddr> = lan_addresses.iter().copied().chain(network_host(&options.addresses.http)).collect();
     secrets::load_or_create_with_addresses(&directory, options.id, &addresses)
 }
 
 /// Warns if the node's certificate was issued for another address.
 pub fn check_certificate_address(options: &NodeOptions, credentials: &NodeTlsCredentials) {
-    let NodeOptions { id, place: advertised, config, .. } = options;
+    let NodeOptions { id, addresses: advertised, config, .. } = options;
     if config.http.is_tls(&advertised.http)
         && let Some(ip) = network_host(&advertised.http)
         && !credentials.is_valid_for(ip)

@@ -41,13 +41,13 @@ fn save(options: &NodeOptions, member: MemberId, membership: &Membership) -> Res
     let Some(saved) = JoinedNode::load(&options.config).map_err(|error| error.to_string())? else { return Ok(()) };
     let mut updated = saved.clone();
     // While the node catches up, it passes through memberships from before it joined. Ignore those.
-    if membership.places.contains_key(&member) {
+    if membership.addresses.contains_key(&member) {
         let recorded = |id| Some(node_at(id, membership.addresses_of(id)?));
         updated.nodes = membership.nodes().into_iter().filter_map(recorded).collect();
     }
     // This node comes first, with the addresses that it uses now.
     updated.nodes.retain(|node| node.id != member.node);
-    updated.nodes.insert(0, node_at(member.node, &options.place));
+    updated.nodes.insert(0, node_at(member.node, &options.addresses));
     if membership.voters.contains(&member) && !membership.is_changing() {
         updated.stage = JoinStage::Done;
     }
@@ -92,10 +92,10 @@ mod tests {
         };
 
         let mut membership = Membership::default();
-        membership.places.insert(MemberId::from(2), node(2, "second").addresses());
+        membership.addresses.insert(MemberId::from(2), node(2, "second").addresses());
         assert_eq!(saved(&membership), expected, "a membership from before the join is ignored");
 
-        membership.places.insert(member, node(1, "old").addresses());
+        membership.addresses.insert(member, node(1, "old").addresses());
         membership.next_voters.insert(member);
         expected.nodes = vec![node(1, "new"), node(2, "second")];
         assert_eq!(saved(&membership), expected);

@@ -22,7 +22,7 @@ pub async fn report_presence(shared: Arc<SharedNodeState>, raft: RaftNode) {
         ticker.tick().await;
         let membership = raft.memberships().borrow().clone();
         let observation = MemberPresenceView {
-            members: membership.places.keys().copied().collect(),
+            members: membership.addresses.keys().copied().collect(),
             // These are the current voters, or the new ones while a membership change is in progress.
             voters: membership.next_voters,
             present: shared.reachable_members(PRESENCE_WINDOW),

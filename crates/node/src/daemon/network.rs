@@ -1,7 +1,6 @@
 //! Sets up Raft and the peer connections that it uses.
 //!
-//! Peers are dialed at their configured addresses until the Raft log provides a membership. A member's `place` is the
-//! pair of addresses, for HTTP and for peers, that it advertises.
+//! Peers are dialed at their configured addresses until the Raft log provides a membership.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -49,7 +48,7 @@ impl NodeNetworkStack {
         directory: &DataDir,
         tls: &NodeTlsConfig,
     ) -> Result<NodeNetworkStack, NodeError> {
-        let NodeOptions { id, config, seed, place: advertised, .. } = options;
+        let NodeOptions { id, config, seed, addresses: advertised, .. } = options;
         let member = directory.member();
         // A joining node does not dial peers. It is contacted when it is added, and then discovers the other members.
         let is_joining = options.first_start == BootstrapMode::Never;
@@ -91,7 +90,7 @@ impl NodeNetworkStack {
             let is_remote = |node: &ConfiguredNode| !node.http.is_loopback() && !node.http.is_unspecified();
             if http.is_unspecified() && configured_nodes.iter().any(is_remote) {
                 raft.shutdown().await;
-                return Err(NodeError::FoundNowhere { address: http.clone() });
+                return Err(NodeError::UnspecifiedAddress { address: http.clone() });
             }
             log_how_to_join(options)?;
         }
@@ -107,7 +106,7 @@ fn log_how_to_join(options: &NodeOptions) -> Result<(), NodeError> {
             log::warn!("node {id}: its data is missing; hint: stop it, and run `cloud-node join --replace {id}`");
         }
     } else if options.first_start == BootstrapMode::Never {
-        let http = &options.place.http;
+        let http = &options.addresses.http;
         let address = if http.is_unspecified() { format!("HOST:{}", http.port()) } else { http.to_string() };
         log::info!(
             "node {id}: waiting to be added with `client members add {id} {address}` (use `replace` if node \
@@ -126,7 +125,7 @@ async fn check_not_a_copy(
     configured_nodes: &[ConfiguredNode],
     peers: &PeerPool,
 ) -> Result<(), NodeError> {
-    let Some(recorded) = membership.places.get(&member) else { return Ok(()) };
+    let Some(recorded) = membership.addresses.get(&member) else { return Ok(()) };
     if recorded.has_same_addresses(advertised) || advertised.http.is_unspecified() {
         return Ok(());
     }
@@ -136,13 +135,14 @@ async fn check_not_a_copy(
         return Err(copy_error(node, recorded));
     }
     // A sole member records its own move immediately, so no warning is needed.
-    if membership.places.len() == 1 && recorded.http.port() == advertised.http.port() {
+    if membership.addresses.len() == 1 && recorded.http.port() == advertised.http.port() {
         return Ok(());
     }
     // After `cloud-node ports`, the members find each other through the configuration that they share.
-    let is_recorded = |node: &ConfiguredNode| membership.places.values().any(|place| place.http == node.http);
+    let is_recorded =
+        |node: &ConfiguredNode| membership.addresses.values().any(|addresses| addresses.http == node.http);
     let have_all_moved = configured_nodes.iter().all(|node| node.http.is_loopback() && !is_recorded(node));
-    if have_all_moved && configured_nodes.len() >= membership.places.len() {
+    if have_all_moved && configured_nodes.len() >= membership.addresses.len() {
         log::info!("node {node}: moving from {} to {}", recorded.http, advertised.http);
         return Ok(());
     }

@@ -22,7 +22,7 @@ pub struct NodeOptions {
     /// The nodes required to bootstrap the cluster.
     pub first_start: BootstrapMode,
     /// The addresses advertised to peers and clients.
-    pub place: MemberAddresses,
+    pub addresses: MemberAddresses,
     /// LAN addresses to listen on. `None` disables LAN access, and an empty list means auto-detect.
     pub home: Option<Vec<IpAddr>>,
     /// The secrets directory of a cluster on the same machine, for a node that joins it with a separate data directory.

@@ -186,7 +186,7 @@ pub(super) fn move_to(options: &mut NodeOptions, host: IpAddr) {
     for node in options.config.nodes.iter_mut().filter(|node| node.id == options.id) {
         node.http = on_host(&node.http);
         node.peer = node.peer.as_ref().map(on_host);
-        options.place = node.addresses();
+        options.addresses = node.addresses();
     }
 }
 
@@ -214,7 +214,7 @@ mod tests {
         let mut options = options();
         move_to(&mut options, "192.0.2.9".parse().unwrap());
         assert_eq!(options.config.nodes, [node(1, "192.0.2.9"), node(2, "192.0.2.2")]);
-        assert_eq!(options.place, node(1, "192.0.2.9").addresses());
+        assert_eq!(options.addresses, node(1, "192.0.2.9").addresses());
     }
 
     #[test]

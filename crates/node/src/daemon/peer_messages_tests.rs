@@ -55,10 +55,10 @@ async fn check_refused_campaign(handler: &InboundPeerHandler) {
     };
     let response = ElectionMessage::LoadResponse { round: FIRST_ROUND, standing, latest: None, voters: Vec::new() };
     let why = format!("node {PEER} has not advertised its addresses");
-    let refusal = NodeEventKind::CampaignRefused { campaign_term: Term(0), why };
+    let rejection = NodeEventKind::CampaignRefused { campaign_term: Term(0), why };
     repeat_until("the refusal is recorded", || {
         handler.election(PEER, response.clone());
-        handler.node.shared.events.since(0).iter().any(|event| event.what == refusal)
+        handler.node.shared.events.since(0).iter().any(|event| event.what == rejection)
     })
     .await;
 }
@@ -67,8 +67,8 @@ async fn check_refused_campaign(handler: &InboundPeerHandler) {
 /// test's thread, and cannot change it meanwhile.
 fn check_transport(handler: &InboundPeerHandler, config: &ClusterConfig) {
     let peers = &handler.node.peers;
-    let places = BTreeMap::from([(PEER, config.nodes[1].addresses())]);
-    peers.update_membership(&Membership { places, ..Membership::default() });
+    let addresses = BTreeMap::from([(PEER, config.nodes[1].addresses())]);
+    peers.update_membership(&Membership { addresses, ..Membership::default() });
     let has_state = |state: &str| format!("{peers:?}").contains(state);
 
     assert!(has_state("has_heartbeat_since_check: false"));

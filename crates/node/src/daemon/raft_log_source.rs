@@ -61,7 +61,7 @@ impl LogPositionSource for WeakRaftHandle {
     }
 
     /// Returns the version to require of peers. This keeps out old binaries even while the data is still old.
-    fn level(&self) -> ClusterVersion {
+    fn cluster_version(&self) -> ClusterVersion {
         let current = self.raft.get().and_then(Weak::upgrade).map(|raft| raft.cluster_version());
         current.unwrap_or_default().max(self.last_version).max(ClusterVersion::OLDEST)
     }

@@ -121,12 +121,12 @@ fn election_settings(options: &NodeOptions, member: MemberId) -> election::Elect
         lease: lease(election_config),
         back_off: Duration::from_millis(election_config.back_off_ms),
         dead_man: fallback_timeout,
-        hand_over: leadership_transfer_timeout,
+        transfer_timeout: leadership_transfer_timeout,
         prefer: election_config.prefer.clone(),
-        hand_over_margin: NodeLoad::from(election_config.hand_over_margin),
-        hand_over_cost: NodeLoad::from(election_config.hand_over_cost),
-        hand_over_hold: Duration::from_secs_f64(election_config.hand_over_hold_s),
-        hand_over_cool_down: Duration::from_secs_f64(election_config.hand_over_cooldown_s),
+        transfer_margin: NodeLoad::from(election_config.transfer_margin),
+        transfer_cost: NodeLoad::from(election_config.transfer_cost),
+        transfer_hold: Duration::from_secs_f64(election_config.transfer_hold_s),
+        transfer_cooldown: Duration::from_secs_f64(election_config.transfer_cooldown_s),
         disk_stall: Duration::from_millis(election_config.disk_stall_ms),
         ..election::ElectionSettings::new(member, nodes)
     }
@@ -161,7 +161,7 @@ fn failure_injector_settings(config: &ClusterConfig) -> failure_injection::Failu
 
 fn recovery_settings(config: &ClusterConfig, node_id: NodeId) -> node_lifecycle::NodeRecoverySettings {
     node_lifecycle::NodeRecoverySettings {
-        answer_limit: Duration::from_millis(config.recovery.answer_limit_ms),
+        response_timeout: Duration::from_millis(config.recovery.response_timeout_ms),
         jobs_only_after: Duration::from_millis(config.recovery.jobs_only_after_ms),
         ..node_lifecycle::NodeRecoverySettings::new(node_id)
     }

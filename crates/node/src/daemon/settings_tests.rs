@@ -158,17 +158,17 @@ fn check_cores(keys: &mut Keys, options: &NodeOptions, directory: &DataDir) {
         strategy: ElectionStrategy::Raft,
         first_start: options.first_start,
         suspicion: keys.duration("election.suspicion_ms"),
-        hand_over: keys.duration("election.raft_election_min_ms") / 2,
+        transfer_timeout: keys.duration("election.raft_election_min_ms") / 2,
         lease: keys.duration("election.raft_election_max_ms") / 2,
         round_timeout: keys.duration("election.round_timeout_ms"),
         nominee_timeout: keys.duration("election.nominee_timeout_ms"),
         back_off: keys.duration("election.back_off_ms"),
         dead_man: keys.duration("election.dead_man_ms"),
         prefer: keys.get("election.prefer"),
-        hand_over_margin: NodeLoad::from(keys.get::<f64>("election.hand_over_margin")),
-        hand_over_cost: NodeLoad::from(keys.get::<f64>("election.hand_over_cost")),
-        hand_over_hold: keys.duration("election.hand_over_hold_s"),
-        hand_over_cool_down: keys.duration("election.hand_over_cooldown_s"),
+        transfer_margin: NodeLoad::from(keys.get::<f64>("election.hand_over_margin")),
+        transfer_cost: NodeLoad::from(keys.get::<f64>("election.hand_over_cost")),
+        transfer_hold: keys.duration("election.hand_over_hold_s"),
+        transfer_cooldown: keys.duration("election.hand_over_cooldown_s"),
         disk_stall: keys.duration("election.disk_stall_ms"),
         ..ElectionSettings::new(member, vec![NodeId(1), NodeId(2)])
     };
@@ -183,7 +183,7 @@ fn check_cores(keys: &mut Keys, options: &NodeOptions, directory: &DataDir) {
     assert_eq!(cores.liveness, liveness);
 
     let recovery = NodeRecoverySettings {
-        answer_limit: keys.duration("recovery.answer_limit_ms"),
+        response_timeout: keys.duration("recovery.answer_limit_ms"),
         jobs_only_after: keys.duration("recovery.jobs_only_after_ms"),
         ..NodeRecoverySettings::new(member.node)
     };
@@ -312,7 +312,7 @@ fn check_shutdown(keys: &mut Keys, config: &ClusterConfig) {
 pub(super) fn node_options(config: ClusterConfig) -> NodeOptions {
     NodeOptions {
         id: NodeId(1),
-        place: config.nodes[0].addresses(),
+        addresses: config.nodes[0].addresses(),
         config,
         first_start: BootstrapMode::Majority,
         home: None,

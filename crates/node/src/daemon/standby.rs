@@ -62,8 +62,8 @@ pub async fn standby_status(node: &Node) -> Result<Arc<StandbyState>, NodeError>
     };
 
     // Collect the node's host names, from both its advertised address and the one in the membership.
-    let recorded = node.raft.memberships().borrow().places.get(&shared.member).cloned();
-    let advertised = shared.place.clone();
+    let recorded = node.raft.memberships().borrow().addresses.get(&shared.member).cloned();
+    let advertised = shared.addresses.clone();
     let mut names = Vec::new();
     for addresses in std::iter::once(advertised).chain(recorded) {
         if let HostAndPort::Name(name, _) = addresses.http {

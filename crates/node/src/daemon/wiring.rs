@@ -214,11 +214,11 @@ pub(super) fn start_node(
     access: &HttpAccessPolicy,
     http_socket: &TcpListener,
 ) -> Result<Node, NodeError> {
-    let NodeOptions { config, place, .. } = &process.options;
+    let NodeOptions { config, addresses, .. } = &process.options;
     let NodeNetworkStack { configured_nodes, faults, peers, raft, .. } = network;
     let member = process.directory.member();
     let address = http_socket.local_addr().map_err(NodeError::system)?;
-    let mut shared = SharedNodeState::new(member, address, place.clone());
+    let mut shared = SharedNodeState::new(member, address, addresses.clone());
     shared.settings = reported_settings(config);
     let shared = Arc::new(shared);
     let job_queue = build_job_queue(&shared, config, &worker_context);
@@ -321,10 +321,10 @@ fn build_blob_service(
     ledger: &LedgerService,
 ) -> Result<Arc<BlobService>, NodeError> {
     let config = &process.options.config;
-    let store = BlobStore { directory: config.blob_directory(), reserved: config.limits.kept_free_mib * MIB };
+    let store = BlobStore { directory: config.blob_directory(), reserved: config.limits.reserved_disk_mib * MIB };
     let limits = BlobLimits {
         max_blob_bytes: config.limits.sealed_mib * MIB + BLOB_OVERHEAD_BYTES,
-        max_user_bytes: config.limits.kept_user_mib * MIB,
+        max_user_bytes: config.limits.user_storage_mib * MIB,
     };
     // The guard detects an unmounted blob disk, using a marker file as proof that the blob directory was in use.
     // The marker is in `raft/` because older releases refuse to reset a data directory with an unknown entry.
@@ -347,7 +347,7 @@ fn build_peer_server(network: &NodeNetworkStack, node: &Arc<Node>, tls: NodeTlsC
     let NodeNetworkStack { configured_nodes, gate, peers, weak_raft, raft, .. } = network;
     let config = PeerListenerConfig {
         me: node.shared.member,
-        place: node.shared.place.clone(),
+        addresses: node.shared.addresses.clone(),
         nodes: configured_nodes.iter().map(|node| node.id).collect(),
         membership: raft.memberships(),
         own_status: peers.membership_status(),
@@ -430,7 +430,7 @@ async fn run_until_stopped(
     };
     let memberships = node.raft.memberships();
     let member_hosts =
-        || memberships.borrow().places.values().filter_map(|member| network_host(&member.peer)).collect();
+        || memberships.borrow().addresses.values().filter_map(|member| network_host(&member.peer)).collect();
     let address_change = async {
         let Some(chooser) = &process.chooser else { return std::future::pending().await };
         chooser.wait_for_change(Some(node.shared.address.ip()), member_hosts).await

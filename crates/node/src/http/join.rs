@@ -114,7 +114,7 @@ fn member_addresses(node: &Node, access: &HttpAccessPolicy) -> Result<Vec<HostAn
     }
 
     // If this node's address has just changed, the membership may still list the old one.
-    let own_address = &node.shared.place.http;
+    let own_address = &node.shared.addresses.http;
     let is_routable = !own_address.is_loopback() && !own_address.is_unspecified();
     if is_routable && !addresses.contains(own_address) {
         addresses.push(own_address.clone());

@@ -320,7 +320,7 @@ async fn write(
 ) -> Result<HttpResponse, ApiError> {
     check_operations(&operations, &node.limits)?;
     let id = request_id(request)?;
-    let result = node.ledger.write(LedgerWriteCommand::kv(id, operations)).await?.answer;
+    let result = node.ledger.write(LedgerWriteCommand::kv(id, operations)).await?.result;
     match to_write_response(&result, id) {
         Ok(response) => Ok(HttpResponse::Ok().json(response)),
         Err(mut problem) => {

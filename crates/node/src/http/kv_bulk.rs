@@ -88,7 +88,7 @@ pub async fn bulk(
         return Err(problem.clone().into());
     }
     // Building a large response fails if the memory budget for responses is exhausted.
-    match chunked_body::json(&KvBulkResponse { answers: item_results }, &request) {
+    match chunked_body::json(&KvBulkResponse { results: item_results }, &request) {
         Err(ApiError(problem)) if has_writes => Err(lost_write_results_error(&problem)),
         response => response,
     }

@@ -39,7 +39,7 @@ use super::{
         inbox::list, inbox::write,
         share_links::list, share_links::make, share_links::put, share_links::close,
         blobs::put, blobs::get,
-        relay::joint,
+        relay::connect,
         blobs::status, blobs::lost,
         log_tail::log,
         members::members, members::change,

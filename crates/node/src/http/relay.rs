@@ -5,7 +5,7 @@
 //! the owner's connection.
 //!
 //! An *offer* is an inbox item (in the API, a "letter") in which the owner offers an image to the recipient. The entry
-//! point is [`joint`], which is the API's name for a relayed connection.
+//! point is [`connect`].
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -178,7 +178,7 @@ pub struct RelayUrlQuery {
     responses((status = 101, description = "Upgraded: data sent by either side is forwarded to the other", headers(
         ("x-node" = u16, description = "The relaying node"),
     )), RelayErrors))]
-pub async fn joint(
+pub async fn connect(
     node: web::Data<Node>,
     relays: web::Data<RelayState>,
     request: HttpRequest,
@@ -241,7 +241,7 @@ async fn find_offer(node: &Node, recipient: AuthenticatedUser, number: u64) -> R
     let after_number = number.saturating_sub(1);
     let page_size = 1;
     let page = node.inbox.list(recipient, after_number, page_size).await?;
-    let offer = page.letters.into_iter().find(|item| item.number == number && is_active_offer_to(item, recipient.user));
+    let offer = page.items.into_iter().find(|item| item.number == number && is_active_offer_to(item, recipient.user));
     offer.ok_or_else(|| ApiError::new(ProblemCode::NotFound, format!("offer {number} not found among your offers")))
 }
 
@@ -269,7 +269,7 @@ fn connect_owner(
 /// Whether an item in the inbox of `user` is an open or fetched offer from another user.
 fn is_active_offer_to(item: &InboxItem, user: UserId) -> bool {
     item.from.id != user
-        && matches!(item.matter, InboxItemKind::Offer { .. })
+        && matches!(item.kind, InboxItemKind::Offer { .. })
         && matches!(item.state, InboxItemState::Open | InboxItemState::Fetched)
 }
 
@@ -411,19 +411,19 @@ mod tests {
     fn only_open_and_fetched_offers_from_others_are_relayed() {
         let [alice, bob] = [UserId([1; 32]), UserId([2; 32])];
         let keys = UserPublicKeys { signing: PublicKey([3; 32]), agreement: PublicKey([4; 32]) };
-        let item = |matter, state| InboxItem {
+        let item = |kind, state| InboxItem {
             number: 1,
             from: User { id: alice, name: "alice".to_owned(), keys, is_expelled: false, reset: None },
             to: None,
             image: ImageId([5; 32]),
             at: UnixMillis(0),
             until: UnixMillis(1),
-            matter,
+            kind,
             state,
             name: String::new(),
             left: None,
             presence: None,
-            kept: None,
+            blob: None,
         };
         let offer = InboxItemKind::Offer { bytes: 1, hash: FileHash([6; 32]) };
         let states =

@@ -73,7 +73,7 @@ pub fn all() -> Vec<ApiRoute> {
         signed(endpoint::<blobs::__path_get, _, _>(blobs::get)),
         signed(endpoint::<blobs::__path_lost, _, _>(blobs::lost)),
         read_only(endpoint::<blobs::__path_status, _, _>(blobs::status)),
-        signed(endpoint::<relay::__path_joint, _, _>(relay::joint)),
+        signed(endpoint::<relay::__path_connect, _, _>(relay::connect)),
         endpoint::<kv::__path_hash, _, _>(kv::hash),
         read_only(endpoint::<node_control::__path_elections, _, _>(node_control::elections)),
         endpoint::<log_tail::__path_log, _, _>(log_tail::log),

@@ -67,7 +67,7 @@ impl BackupFile {
             Err(why) => return Err(invalid(why)),
         };
 
-        let members = metadata.members.iter().map(|member| (member.member, member.place.clone())).collect();
+        let members = metadata.members.iter().map(|member| (member.member, member.addresses.clone())).collect();
         // The bytes have been verified, so a state that cannot be decoded was written by another release.
         let state = ExportedState::read(metadata.position, members, encoded_state)
             .map_err(|_| invalid(BackupError::OtherRelease))?;

@@ -37,7 +37,7 @@ pub enum NodeError {
         "{address} is a wildcard address, which other nodes cannot connect to; hint: put this node's reachable \
          address in the configuration and start it with --listen {address}"
     )]
-    FoundNowhere { address: HostAndPort },
+    UnspecifiedAddress { address: HostAndPort },
     /// `--home`, which serves the home network, was passed for a node with a non-loopback address.
     #[error(
         "--home requires all nodes to listen on loopback, but {address} is already reachable from other machines; \
@@ -152,8 +152,8 @@ impl NodeError {
     /// Returns whether the error is caused by invalid usage rather than by the state of the machine.
     pub fn is_usage(&self) -> bool {
         use NodeError::{
-            Config, Cover, FoundElsewhere, FoundNowhere, HomeWithBundle, NotConfigured, NotConfirmed, NotConfirmedAll,
-            NotLoopback, NotOfThisMachine, NothingToReset, Secrets,
+            Config, Cover, FoundElsewhere, HomeWithBundle, NotConfigured, NotConfirmed, NotConfirmedAll, NotLoopback,
+            NotOfThisMachine, NothingToReset, Secrets, UnspecifiedAddress,
         };
         use SecretsError::{IsCurrent, NoSuchKey};
 
@@ -167,7 +167,7 @@ impl NodeError {
                 | NothingToReset { .. }
                 | NotLoopback { .. }
                 | FoundElsewhere { .. }
-                | FoundNowhere { .. }
+                | UnspecifiedAddress { .. }
                 | HomeWithBundle { .. }
                 | NotOfThisMachine { .. }
                 | Cover { .. }

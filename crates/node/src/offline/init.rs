@@ -20,7 +20,7 @@ use super::error::NodeError;
 /// Fails if a node has a wildcard address or the bundles cannot be created.
 pub fn init(config: &ClusterConfig, out: &Path, action: BundleAction) -> Result<String, NodeError> {
     if let Some(node) = config.nodes.iter().find(|node| node.http.is_unspecified()) {
-        return Err(NodeError::FoundNowhere { address: node.http.clone() });
+        return Err(NodeError::UnspecifiedAddress { address: node.http.clone() });
     }
     let bundles = bundles::generate(out, &config.nodes, action)?;
     Ok(format_instructions(config, &bundles, action))

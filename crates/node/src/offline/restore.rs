@@ -432,7 +432,9 @@ fn resolve_addresses(
     let configured = config.node(id).map(ConfiguredNode::addresses);
     let previous = members.iter().find(|(member, _)| member.node == id).map(|(_, addresses)| addresses.clone());
     let usable_configured = match configured {
-        Ok(addresses) if addresses.http.is_unspecified() => Err(NodeError::FoundNowhere { address: addresses.http }),
+        Ok(addresses) if addresses.http.is_unspecified() => {
+            Err(NodeError::UnspecifiedAddress { address: addresses.http })
+        }
         Ok(addresses) => Ok(addresses),
         Err(error) => Err(NodeError::Config(error)),
     };

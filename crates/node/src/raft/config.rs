@@ -51,7 +51,7 @@ pub struct RaftConfig {
     /// Size limit of the deduplication table, which caches the results of writes for retries (default: 256 MiB). Above
     /// it, new requests are rejected. Results are retained for a minute, so this supports 46,000 writes/s, more than
     /// the highest measured throughput. A full table and a full ledger still fit in one snapshot.
-    pub answers_bytes: u64,
+    pub dedup_bytes: u64,
     /// Size of each log segment (default: 8 MiB). Only whole segments are deleted.
     pub segment_bytes: usize,
     /// Capacity of the queue of writes waiting for the next entry (default: 256). Further writes are rejected
@@ -75,7 +75,7 @@ impl RaftConfig {
             keep_after_snapshot: 1_000,
             keep_bytes: 16 << 20,
             ledger_bytes: 512 << 20,
-            answers_bytes: 256 << 20,
+            dedup_bytes: 256 << 20,
             segment_bytes: SEGMENT_BYTES,
             waiting_writes: 256,
         }

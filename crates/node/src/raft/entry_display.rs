@@ -39,7 +39,7 @@ pub fn describe_entry(entry: &Entry, include_ticks: bool) -> Option<RaftLogEntry
             format!("node {node} was elected in term {term}: {}", result.cause)
         }
         Payload::Normal(RaftCommand::ProveLeadership) => "leader confirmed its quorum".to_owned(),
-        Payload::Normal(RaftCommand::Level(version)) => format!("cluster version set to {version}"),
+        Payload::Normal(RaftCommand::SetVersion(version)) => format!("cluster version set to {version}"),
         Payload::Normal(RaftCommand::Ledger { writes, .. }) => {
             let is_tick = writes.is_empty();
             if is_tick && !include_ticks {
@@ -75,9 +75,9 @@ fn describe_write(write: &LedgerWriteCommand) -> String {
         },
         LedgerRequest::Fenced { .. } => return describe_write(&write.unfenced()),
         LedgerRequest::Image(command) => describe_image_action(&command.action),
-        LedgerRequest::Letter(command) => match command.action {
+        LedgerRequest::Inbox(command) => match command.action {
             InboxAction::Appear(_) => "user presence update",
-            InboxAction::OfferKept { .. } => "request to offer a stored image",
+            InboxAction::OfferBlob { .. } => "request to offer a stored image",
             _ => "image request or offer",
         },
         LedgerRequest::Link(command) => match command.action {

@@ -11,7 +11,8 @@ use crate::raft::error::ProposeError;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Written")]
 pub struct AppliedWrite {
-    pub answer: LedgerCommandResult,
+    #[serde(rename = "answer")]
+    pub result: LedgerCommandResult,
     /// `None` if the caller was not a user.
     pub(crate) keys: Option<UserPublicKeys>,
 }

@@ -168,5 +168,5 @@ async fn write_locally(node: &impl ForwardingHost, write: LedgerWriteCommand) ->
         }
         CommandCaller::Anyone | CommandCaller::Administrator => None,
     };
-    Ok(AppliedWrite { answer: result, keys })
+    Ok(AppliedWrite { result, keys })
 }

@@ -66,7 +66,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         let addresses =
             committed.nodes().chain(effective.nodes()).map(|(member, address)| (*member, address.clone())).collect();
         Membership {
-            places: addresses,
+            addresses,
             voters: effective.voter_ids().collect(),
             next_voters,
             removed: self.machine().applied().state.removed().collect(),
@@ -99,7 +99,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
         member: MemberId,
         addresses: MemberAddresses,
     ) -> Result<(), MembershipError> {
-        if membership.places.get(&member) == Some(&addresses) {
+        if membership.addresses.get(&member) == Some(&addresses) {
             return Ok(());
         }
         // `SetNodes` adds a learner, or updates a member's addresses without changing its role.

@@ -180,7 +180,7 @@ fn max_encoded_size(write: &LedgerWriteCommand) -> u64 {
     const COMMAND_BYTES: u64 = 512;
     /// One right to an image.
     const RIGHT_BYTES: u64 = 64;
-    /// A margin for inbox (`Letter`) and share link commands, whose `size_bytes` is only an estimate.
+    /// A margin for inbox and share link commands, whose `size_bytes` is only an estimate.
     const SAFETY_FACTOR: u64 = 2;
 
     let operation_bytes: u64 =
@@ -190,7 +190,7 @@ fn max_encoded_size(write: &LedgerWriteCommand) -> u64 {
         LedgerRequest::User { .. } => COMMAND_BYTES + MAX_NAME_BYTES as u64,
         LedgerRequest::ReserveUpload { .. } => COMMAND_BYTES,
         LedgerRequest::Image(command) => COMMAND_BYTES + RIGHT_BYTES * command.rights_count() as u64,
-        LedgerRequest::Letter(command) => COMMAND_BYTES + SAFETY_FACTOR * command.size_bytes() as u64,
+        LedgerRequest::Inbox(command) => COMMAND_BYTES + SAFETY_FACTOR * command.size_bytes() as u64,
         LedgerRequest::Link(command) => COMMAND_BYTES + SAFETY_FACTOR * command.size_bytes() as u64,
         LedgerRequest::Owner(command) => COMMAND_BYTES + command.size_bytes() as u64,
         LedgerRequest::Fenced { .. } => max_encoded_size(&write.unfenced()),
@@ -408,7 +408,7 @@ impl<R: AsyncRuntime> ProposalBatcher<R> {
     /// Sends each waiter its share of the entry's results, or the entry's error.
     fn send_results(&self, waiters: Vec<CommitWaiter>, outcome: Result<RaftCommandOutcome, ProposeError>) {
         match outcome {
-            Ok(RaftCommandOutcome::Answered(results)) => {
+            Ok(RaftCommandOutcome::Results(results)) => {
                 let mut results = results.into_iter();
                 for waiter in waiters {
                     let own_results = results.by_ref().take(waiter.write_count).collect();

@@ -74,9 +74,9 @@ impl ReplicatedState {
                     }
                     results.push(result);
                 }
-                RaftCommandOutcome::Answered(results)
+                RaftCommandOutcome::Results(results)
             }
-            RaftCommand::Level(version) => {
+            RaftCommand::SetVersion(version) => {
                 self.ledger.upgrade(version);
                 RaftCommandOutcome::Recorded
             }
@@ -201,7 +201,7 @@ mod tests {
     fn snapshot_format_follows_cluster_version() {
         let mut state = ReplicatedState::default();
         let set_version = |state: &mut ReplicatedState, version| {
-            state.apply(1, RaftCommand::Level(ClusterVersion(version)), &mut Vec::new())
+            state.apply(1, RaftCommand::SetVersion(ClusterVersion(version)), &mut Vec::new())
         };
         set_version(&mut state, 8);
         set_version(&mut state, 7);
@@ -240,7 +240,7 @@ mod tests {
                     votes: Vec::new(),
                     voters: 3,
                     took_micros: 0,
-                    handed_over_to: None,
+                    transferred_to: None,
                 }),
                 &mut Vec::new(),
             );

@@ -57,7 +57,7 @@ impl RaftNode {
 
         let cluster_clock = ClusterClock::new(config.member, memberships.clone());
         let max_pending_writes = config.waiting_writes;
-        let max_dedup_bytes = config.answers_bytes;
+        let max_dedup_bytes = config.dedup_bytes;
         let proposals = ProposalQueue::start(group.clone(), cluster_clock.clone(), max_pending_writes, max_dedup_bytes);
         Ok(RaftNode {
             group,

@@ -69,11 +69,11 @@ async fn removed_node_cannot_append_under_any_incarnation() {
         };
         tokio::time::timeout(Duration::from_secs(10), wait).await.expect("node 1 should become leader")
     };
-    let membership = wait_for_leader(|membership| membership.places.len() == 1).await;
+    let membership = wait_for_leader(|membership| membership.addresses.len() == 1).await;
     // The initial membership must be committed before it can be changed.
     raft.group().propose(RaftCommand::ProveLeadership).await.unwrap();
     raft.group().add_learner(&membership, second, addresses).await.unwrap();
-    let membership = wait_for_leader(|membership| membership.places.len() == 2).await;
+    let membership = wait_for_leader(|membership| membership.addresses.len() == 2).await;
     let term = raft.views().borrow().term;
 
     let rejection_reason = async |caller: MemberId, request: Vec<u8>| {
@@ -95,7 +95,7 @@ async fn removed_node_cannot_append_under_any_incarnation() {
     );
 
     raft.group().change_voters(&membership, None, &[second].into()).await.unwrap();
-    wait_for_leader(|membership| membership.places.len() == 1).await;
+    wait_for_leader(|membership| membership.addresses.len() == 1).await;
     for removed in [second, MemberId { incarnation: Incarnation(77), ..second }] {
         assert!(
             rejection_reason(removed, forged_append(removed, removed, local_id)).await.contains("was removed"),
@@ -128,7 +128,7 @@ async fn appends_from_the_same_leader_are_no_server_change() {
 async fn keys_expire_while_all_writes_are_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let local_id = MemberId::from(1);
-    let config = RaftConfig { answers_bytes: 300, ..RaftConfig::new(local_id, directory.path().join("raft")) };
+    let config = RaftConfig { dedup_bytes: 300, ..RaftConfig::new(local_id, directory.path().join("raft")) };
     let raft = RaftNode::open(config, Arc::new(NoPeers)).await.unwrap();
     bootstrap(&raft, local_id).await;
     let mut views = raft.views();

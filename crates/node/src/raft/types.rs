@@ -36,7 +36,8 @@ pub enum RaftCommand {
         writes: Arc<[LedgerWriteCommand]>,
     },
     /// Raises the cluster version. Every member's binary supports the new version.
-    Level(ClusterVersion),
+    #[serde(rename = "Level")]
+    SetVersion(ClusterVersion),
 }
 
 impl fmt::Display for RaftCommand {
@@ -47,7 +48,7 @@ impl fmt::Display for RaftCommand {
             }
             RaftCommand::ProveLeadership => write!(formatter, "prove leadership"),
             RaftCommand::Ledger { writes, .. } => write!(formatter, "{} ledger writes", writes.len()),
-            RaftCommand::Level(level) => write!(formatter, "set cluster version to {level}"),
+            RaftCommand::SetVersion(level) => write!(formatter, "set cluster version to {level}"),
         }
     }
 }
@@ -59,7 +60,8 @@ pub enum RaftCommandOutcome {
     /// The entry was applied and has no result. Also used for entries without a command.
     Recorded,
     /// The results of the writes, in order.
-    Answered(Vec<LedgerCommandResult>),
+    #[serde(rename = "Answered")]
+    Results(Vec<LedgerCommandResult>),
 }
 
 /// The openraft type configuration. Each term has at most one leader

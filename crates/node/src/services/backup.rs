@@ -31,8 +31,10 @@ pub(crate) async fn start_backup_with_references(
     node.ledger.read_barrier().await?;
     let state_copy = node.raft.replica();
     let cluster = state_copy.cluster_id().ok_or_else(|| node.ledger.no_cluster_id())?;
-    let members =
-        state_copy.members.iter().map(|(member, addresses)| BackupMember { member: *member, place: addresses.clone() });
+    let members = state_copy
+        .members
+        .iter()
+        .map(|(member, addresses)| BackupMember { member: *member, addresses: addresses.clone() });
     let metadata = BackupMetadata {
         cluster,
         position: state_copy.position,

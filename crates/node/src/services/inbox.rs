@@ -4,9 +4,6 @@
 //! cluster key, so that only items about authentic images reach the log. It then encrypts the image name for the
 //! recipient.
 //!
-//! In the protocol's names, a `letter` is an inbox item, `matter` is its kind, and `kept` is the blob in which the
-//! cluster stores an offered image.
-//!
 //! An image's *terms* are the owner, initial rights and expiry in its wrap. A *read barrier* waits until this node's
 //! ledger has caught up with the leader's.
 
@@ -64,7 +61,7 @@ impl InboxService {
                 let item = self.new_inbox_item(image_header, owner, InboxItemKind::Request { views }).await?;
                 InboxAction::Write(item)
             }
-            InboxRequest::Offer { header, to, bytes, hash, kept: offer_blob } => {
+            InboxRequest::Offer { header, to, bytes, hash, blob: offer_blob } => {
                 let image_header = self.headers.open_base64(&header).await?;
                 if image_header.terms.owner != user {
                     return Err(ProblemDetails::new(ProblemCode::Denied, "only the owner of an image can offer it"));
@@ -77,7 +74,7 @@ impl InboxService {
                         check_sealed_key(&blob)?;
                         self.blobs.check_exists(blob.file).await?;
                         let quota_bytes = self.blobs.limits().max_user_bytes;
-                        InboxAction::OfferKept { letter: item, kept: blob, most_bytes: quota_bytes }
+                        InboxAction::OfferBlob { item, blob, max_bytes: quota_bytes }
                     }
                 }
             }
@@ -89,7 +86,7 @@ impl InboxService {
         };
 
         let command = InboxLedgerCommand { node: self.ledger.shared().node(), signed, action };
-        to_inbox_response(self.ledger.commit_fenced(signer, FencedRequest::Letter(Box::new(command)), fence).await?)
+        to_inbox_response(self.ledger.commit_fenced(signer, FencedRequest::Inbox(Box::new(command)), fence).await?)
     }
 
     /// Builds an inbox item for a registered user, with the image name encrypted for that user.
@@ -108,11 +105,11 @@ impl InboxService {
             .user(to)
             .ok_or_else(|| ProblemDetails::new(ProblemCode::NotFound, format!("user {to} not found")))?;
         let cluster = self.ledger.cluster_id()?;
-        let purpose = HpkeBinding::Letter { cluster, image, user: to };
+        let purpose = HpkeBinding::Inbox { cluster, image, user: to };
         let Some(encrypted_name) = identity::seal(wrap.name.as_bytes(), &recipient.keys.agreement, &purpose) else {
             return Err(ProblemDetails::new(ProblemCode::Conflict, "cannot encrypt to the recipient's public key"));
         };
-        Ok(NewInboxItem { to, image, terms, name: encrypted_name, matter: kind })
+        Ok(NewInboxItem { to, image, terms, name: encrypted_name, kind })
     }
 
     /// Returns up to `limit` of the signer's inbox items with a number greater than `after`.
@@ -129,7 +126,7 @@ impl InboxService {
         let page = records.by_ref().take(limit.clamp(1, MAX_INBOX_PAGE_SIZE));
         let items = page.filter_map(|(number, record)| to_inbox_item(user, &ledger, now, number, record)).collect();
         let more = records.next().is_some();
-        Ok(InboxPage { commit, letters: items, more })
+        Ok(InboxPage { commit, items, more })
     }
 
     /// Rejects the download of an offer that has ended. Its blob includes a preview, which the recipient could
@@ -141,7 +138,7 @@ impl InboxService {
             self.ledger.read_barrier().await?;
         }
         if self.offer_state(user, number, now) == OfferState::Ended {
-            return Err(ProblemDetails::new(ProblemCode::NotFound, LedgerError::NoSuchLetter.to_string()));
+            return Err(ProblemDetails::new(ProblemCode::NotFound, LedgerError::NoSuchInboxItem.to_string()));
         }
         Ok(())
     }
@@ -163,7 +160,7 @@ enum OfferState {
 
 /// When the item ends. An offer ends no later than its image's current expiry time, which the owner can change.
 fn end_time(ledger: &Ledger, record: &InboxRecord) -> UnixMillis {
-    let NewInboxItem { image, terms, matter: kind, .. } = &record.letter;
+    let NewInboxItem { image, terms, kind, .. } = &record.item;
     let image_expiry = match kind {
         InboxItemKind::Offer { .. } => ledger.image(*image).map_or(terms.expires, |image_record| image_record.expires),
         InboxItemKind::Request { .. } => None,
@@ -196,7 +193,7 @@ fn to_inbox_item(
     number: u64,
     record: &InboxRecord,
 ) -> Option<InboxItem> {
-    let NewInboxItem { to, image, terms, name: encrypted_name, matter: kind } = &record.letter;
+    let NewInboxItem { to, image, terms, name: encrypted_name, kind } = &record.item;
     let is_offer = matches!(kind, InboxItemKind::Offer { .. });
     // Possessing an image must not reveal its owner, and the recipient of a request is the owner. So a requester sees
     // the recipient only after approval.
@@ -217,11 +214,11 @@ fn to_inbox_item(
         image: *image,
         at: record.at,
         until,
-        matter: *kind,
+        kind: *kind,
         state: record.state,
         name: BASE64_STANDARD.encode(encrypted_name),
         left: is_offer.then_some(views_left),
         presence: if is_offer { ledger.inbox().presence(record.from, now).cloned() } else { None },
-        kept: ledger.inbox().offer_blobs().offer(number).cloned(),
+        blob: ledger.inbox().offer_blobs().offer(number).cloned(),
     })
 }

@@ -131,7 +131,7 @@ impl JoinService {
 
     /// Returns the other members whose recorded address does not belong to this computer.
     pub(crate) fn remote_members(&self) -> Vec<MemberId> {
-        let mut addresses_by_member = self.ledger.raft().group().membership().places;
+        let mut addresses_by_member = self.ledger.raft().group().membership().addresses;
         addresses_by_member.remove(&self.ledger.shared().member);
         addresses_by_member.retain(|_, addresses| {
             let is_local = addresses.peer.to_socket_addr().is_some_and(|peer| net::is_local(peer.ip()));
@@ -195,7 +195,7 @@ impl JoinService {
                 node.release.escape_debug()
             )));
         }
-        let own_address = &self.ledger.shared().place.http;
+        let own_address = &self.ledger.shared().addresses.http;
         if own_address.is_loopback() != node.address.is_loopback() {
             let hint = if node.address.is_loopback() {
                 "omit --address"
@@ -223,7 +223,7 @@ impl JoinService {
     async fn check_port(&self, node: &JoiningNode, target: &HostAndPort) -> Result<(), ProblemDetails> {
         match probe(target, PROBE_TIMEOUT).await {
             PortProbeOutcome::Connected => Ok(()),
-            PortProbeOutcome::Refused | PortProbeOutcome::NoAnswer => Err(conflict(format!(
+            PortProbeOutcome::Refused | PortProbeOutcome::NoResponse => Err(conflict(format!(
                 "node {} cannot connect to the joining computer at {target}; hint: allow incoming TCP ports {} and {} \
                  in that computer's firewall, or pass its address on the cluster's network with --address",
                 self.ledger.shared().node(),
@@ -237,7 +237,7 @@ impl JoinService {
     async fn check_room_or_replacement(&self, replaces: Option<NodeId>) -> Result<(), ProblemDetails> {
         let membership = self.ledger.raft().group().membership();
         let Some(node) = replaces else {
-            let member_count = membership.places.len();
+            let member_count = membership.addresses.len();
             if member_count < MAX_MEMBERS {
                 return Ok(());
             }
@@ -263,7 +263,7 @@ impl JoinService {
     /// Reserves the lowest ID that no other node has had or reserved.
     async fn reserve_id(&self, address: &HostAndPort) -> Result<NodeId, ProblemDetails> {
         let membership = self.ledger.raft().group().membership();
-        let current_members = membership.places.keys();
+        let current_members = membership.addresses.keys();
         let used: Vec<NodeId> = current_members.chain(&membership.removed).map(|member| member.node).collect();
         let until = UnixMillis(self.ledger.raft().cluster_time().0.saturating_add(RESERVATION_TTL_MS));
         for id in (1..=u16::MAX).map(NodeId).filter(|id| !used.contains(id)) {

@@ -138,12 +138,12 @@ impl Node {
 
     /// Whether `host` is this node's host name in its configuration or the membership, and thus a valid `Host` header.
     pub fn has_host_name(&self, host: &str) -> bool {
-        if has_http_host_name(&self.shared.place, host) {
+        if has_http_host_name(&self.shared.addresses, host) {
             return true;
         }
         let memberships = self.raft.memberships();
         let membership = memberships.borrow();
-        membership.places.get(&self.shared.member).is_some_and(|addresses| has_http_host_name(addresses, host))
+        membership.addresses.get(&self.shared.member).is_some_and(|addresses| has_http_host_name(addresses, host))
     }
 
     /// Returns the cluster ID, public key and time that a client needs to sign requests. The caller supplies
@@ -163,7 +163,7 @@ impl Node {
             public_key: ClusterKeyPair::new(cluster_key.secret_bytes()).public(),
             now: self.raft.cluster_time(),
             needs_invitation,
-            keeps_pictures: self.blobs.is_enabled(),
+            stores_images: self.blobs.is_enabled(),
             nodes,
             version: self.raft.cluster_version(),
         })

@@ -98,7 +98,7 @@ impl OwnerService {
         let AuthenticatedUser { user, signed, id } = signer;
         let request = LedgerRequest::Owner(Box::new(OwnerCommand { signed, action }));
         let applied = self.ledger.commit_as(user, id, request).await?;
-        Ok(OwnerChangeResponse { commit: applied.answer.commit })
+        Ok(OwnerChangeResponse { commit: applied.result.commit })
     }
 }
 

@@ -137,7 +137,7 @@ impl RightsService {
         let node = self.ledger.shared().node();
         let command = ImageRightsCommand { image, terms, node, signed: signer.signed, action };
         let applied = self.ledger.commit_fenced(signer, FencedRequest::Image(Box::new(command)), fence).await?;
-        let LedgerCommandResult { commit, outcome: Ok(LedgerCommandOutput::Image(outcome)), .. } = applied.answer
+        let LedgerCommandResult { commit, outcome: Ok(LedgerCommandOutput::Image(outcome)), .. } = applied.result
         else {
             return Err(unexpected_output());
         };
@@ -317,7 +317,7 @@ fn owned_image_terms(ledger: &Ledger, user: UserId, image: ImageId) -> Option<Un
         Some(record) => record.terms,
         None => {
             let before_first_item = 0;
-            let mut items = ledger.inbox().list_after(user, before_first_item).map(|(_number, stored)| &stored.letter);
+            let mut items = ledger.inbox().list_after(user, before_first_item).map(|(_number, stored)| &stored.item);
             let item = items.find(|item| item.image == image)?;
             item.terms.clone()
         }

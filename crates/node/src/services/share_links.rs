@@ -3,8 +3,8 @@
 //! The ledger treats a link like a user: the link's ID is a [`UserId`], which holds rights to the link's images. The
 //! encrypted images and the link's image list are stored as blobs. Owners refer to their links by number.
 //!
-//! Like an inbox item, which the ledger calls a *letter*, a link has a number and a state. The owner's commands
-//! therefore reuse the inbox's result types: `LedgerCommandOutput::Letter` and [`InboxResponse`].
+//! Like an inbox item, a link has a number and a state. The owner's commands
+//! therefore reuse the inbox's result types: `LedgerCommandOutput::Inbox` and [`InboxResponse`].
 //!
 //! Recipients authenticate with the link's token instead of a signature. An invalid token never creates a log entry.
 
@@ -65,7 +65,7 @@ impl ShareLinkService {
         request: CreateShareLinkRequest,
     ) -> Result<InboxResponse, ProblemDetails> {
         let link = self.validate_link(signer.user, request, MAX_IMAGES_PER_LINK).await?;
-        let action = ShareLinkAction::Make { link, most_bytes: self.blobs.limits().max_user_bytes };
+        let action = ShareLinkAction::Make { link, max_bytes: self.blobs.limits().max_user_bytes };
         self.submit_link_action(signer, action, None).await
     }
 
@@ -93,7 +93,7 @@ impl ShareLinkService {
         max_images: usize,
     ) -> Result<NewShareLink, ProblemDetails> {
         let bad_request = |detail: String| Err(ProblemDetails::new(ProblemCode::BadRequest, detail));
-        let CreateShareLinkRequest { id, until, list: image_list, pictures: images, views, note } = request;
+        let CreateShareLinkRequest { id, until, list: image_list, images, views, note } = request;
         // For an existing link, a request needs no new images.
         let is_new_and_empty = if images.is_empty() {
             let ledger = self.catch_up_and_read_ledger().await?;
@@ -123,7 +123,7 @@ impl ShareLinkService {
             Ok((file, image, terms))
         });
         let validated = checks.buffered(MAX_CONCURRENT_BLOB_CHECKS).try_collect().await?;
-        Ok(NewShareLink { id, until, list: image_list, pictures: validated, views, note })
+        Ok(NewShareLink { id, until, list: image_list, images: validated, views, note })
     }
 
     /// Revokes one of the signer's share links.
@@ -134,7 +134,7 @@ impl ShareLinkService {
         self.submit_link_action(signer, ShareLinkAction::Close { number }, None).await
     }
 
-    /// Commits an owner's command. Returns the link's number and state, which the ledger reports as a `Letter`.
+    /// Commits an owner's command. Returns the link's number and state.
     async fn submit_link_action(
         &self,
         signer: AuthenticatedUser,
@@ -165,7 +165,7 @@ impl ShareLinkService {
     pub(crate) fn revoked_or_expired_images(&self, link_id: UserId) -> Vec<ImageId> {
         let (_, ledger) = self.ledger.raft().ledger();
         let Some(link) = ledger.active_link(link_id) else { return Vec::new() };
-        let images = link.pictures.keys().copied();
+        let images = link.images.keys().copied();
         images.filter(|image| self.link_image_error(&ledger, link_id, *image).is_some()).collect()
     }
 
@@ -219,7 +219,7 @@ impl ShareLinkService {
         let ledger = self.catch_up_and_read_ledger().await?;
         let link = ledger.active_link(link_id).ok_or_else(link_not_found)?;
         // An image's blob contains thumbnails that can be read without spending a view, so access is checked here too.
-        for (image, blob) in &link.pictures {
+        for (image, blob) in &link.images {
             if blob.hash == hash
                 && let Some(error) = self.link_image_error(&ledger, link_id, *image)
             {
@@ -245,7 +245,7 @@ impl ShareLinkService {
         // The local state may be outdated. Accepting by mistake is harmless, because the write checks the link again.
         // Before rejecting, this node catches up with the leader.
         let has_image =
-            |ledger: &Ledger| ledger.active_link(link_id).is_some_and(|link| link.pictures.contains_key(&image));
+            |ledger: &Ledger| ledger.active_link(link_id).is_some_and(|link| link.images.contains_key(&image));
         let (_, is_known_locally) = self.ledger.raft().read(has_image);
         if !is_known_locally {
             let ledger = self.catch_up_and_read_ledger().await?;
@@ -259,7 +259,7 @@ impl ShareLinkService {
         let command = ShareLinkCommand { node: self.ledger.shared().node(), signed: None, action };
         let request = LedgerRequest::Link(Box::new(command));
         let response = self.ledger.commit_as(link_id, view_request.id, request).await?;
-        let LedgerCommandResult { outcome: Ok(LedgerCommandOutput::Image(outcome)), .. } = response.answer else {
+        let LedgerCommandResult { outcome: Ok(LedgerCommandOutput::Image(outcome)), .. } = response.result else {
             return Err(unexpected_output());
         };
         let views_left = outcome.right.map_or(0, |right| right.left);
@@ -274,7 +274,7 @@ fn link_not_found() -> ProblemDetails {
 /// Returns the link's rights to each of its images.
 fn link_rights(ledger: &Ledger, link_id: UserId, link: &ShareLinkRecord) -> BTreeMap<ImageId, ViewBalance> {
     let mut rights = BTreeMap::new();
-    for &image in link.pictures.keys() {
+    for &image in link.images.keys() {
         if let Some(record) = ledger.image(image)
             && let Some(right) = record.rights.get(&link_id)
         {
@@ -291,8 +291,8 @@ fn summarize_link(ledger: &Ledger, link_id: UserId, link: &ShareLinkRecord) -> S
         at: link.at,
         until: link.until,
         note: BASE64_STANDARD.encode(&link.note),
-        pictures: link_rights(ledger, link_id, link),
-        opened: link.pictures.keys().filter_map(|image| last_view_time(ledger, link_id, *image)).max(),
+        images: link_rights(ledger, link_id, link),
+        opened: link.images.keys().filter_map(|image| last_view_time(ledger, link_id, *image)).max(),
     }
 }
 

@@ -187,7 +187,7 @@ impl UserService {
     async fn commit(&self, signer: AuthenticatedUser, command: UserAccountCommand) -> Result<u64, ProblemDetails> {
         let request = LedgerRequest::User { signed: Some(signer.signed), command };
         let applied = self.ledger.commit_as(signer.user, signer.id, request).await?;
-        Ok(applied.answer.commit)
+        Ok(applied.result.commit)
     }
 
     /// Returns the public key that must have made the signature. If the user or key is unknown locally, catches up with

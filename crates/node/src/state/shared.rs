@@ -47,7 +47,7 @@ pub(crate) struct SharedNodeState {
     /// The node's HTTP address.
     pub address: SocketAddr,
     /// The addresses that this node advertises. For an initial member, they are recorded in the membership.
-    pub place: MemberAddresses,
+    pub addresses: MemberAddresses,
     pub events: EventLog,
     pub(crate) settings: ReportedSettings,
     pub(crate) worker_limit: Arc<WorkerLimit>,
@@ -97,7 +97,7 @@ impl SharedNodeState {
         SharedNodeState {
             member,
             address,
-            place: advertised,
+            addresses: advertised,
             events,
             settings: ReportedSettings::default(),
             worker_limit: Arc::default(),

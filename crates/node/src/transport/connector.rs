@@ -3,7 +3,7 @@
 //! An *incarnation* is a node with one particular data directory. A node has *stale data* if its log lacks entries that
 //! it once acknowledged, e.g. because it runs on an old copy of that directory.
 //!
-//! In the protocol's names, `level` is the cluster version, and `Unwelcome` is a rejected handshake.
+//! In the protocol's names, `Unwelcome` is a rejected handshake.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Once, OnceLock};
@@ -103,7 +103,7 @@ impl PeerDialContext {
             Ok(connection) => connection,
             Err(error) => {
                 let Some(version) = version_for_redial(&error) else { return Err(error) };
-                dial(DialTarget { level: version, ..target }).await?
+                dial(DialTarget { version, ..target }).await?
             }
         };
 
@@ -113,7 +113,7 @@ impl PeerDialContext {
         // longer the leader, and stops checking once it finds out.
         let unknown_term = Term::default();
         match acked_positions.check_stale_data(member, unknown_term, last_log) {
-            Some(refusal) => Err(DialError::Unwelcome { address, refusal }),
+            Some(rejection) => Err(DialError::Unwelcome { address, rejection }),
             None => Ok(connection),
         }
     }
@@ -242,8 +242,8 @@ impl PeerConnector {
             && incarnation != actual.incarnation
         {
             let expected = MemberId { node: actual.node, incarnation };
-            let refusal = HandshakeRejection::AnotherIncarnation { asked: expected, here: actual };
-            return Err(DialError::Unwelcome { address: address.clone(), refusal });
+            let rejection = HandshakeRejection::AnotherIncarnation { asked: expected, here: actual };
+            return Err(DialError::Unwelcome { address: address.clone(), rejection });
         }
         Ok(connection)
     }
@@ -287,7 +287,7 @@ impl PeerConnector {
             node: self.peer_id,
             incarnation: self.incarnation.get().copied(),
             address,
-            level: self.dialer.raft_log.level(),
+            version: self.dialer.raft_log.cluster_version(),
         };
         self.dialer.connect(target, self.purpose, DialTimeouts::patient(timeout)).await
     }
@@ -347,7 +347,7 @@ fn is_other_local_cluster(error: &DialError) -> bool {
 /// Returns the peer's cluster version if the attempt failed because that version is newer, and this binary supports it.
 /// That happens while the change of version has not reached this node's log yet.
 fn version_for_redial(error: &DialError) -> Option<ClusterVersion> {
-    let DialError::Wire { error: PeerProtocolError::OtherLevel(mismatch), .. } = error else { return None };
+    let DialError::Wire { error: PeerProtocolError::OtherVersion(mismatch), .. } = error else { return None };
     match *mismatch {
         VersionMismatchError::TooOldHere { cluster } if cluster <= max_supported_version() => Some(cluster),
         _ => None,

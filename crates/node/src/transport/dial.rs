@@ -40,8 +40,8 @@ pub enum DialError {
     #[error("{address} did not respond within {} ms", .limit.as_millis())]
     Silent { address: HostAndPort, limit: Duration },
     /// One of the two nodes rejected the other in the handshake.
-    #[error("{address}: {refusal}")]
-    Unwelcome { address: HostAndPort, refusal: HandshakeRejection },
+    #[error("{address}: {rejection}")]
+    Unwelcome { address: HostAndPort, rejection: HandshakeRejection },
     /// A socket, TLS or protocol error.
     #[error("{address}: {error}")]
     Wire { address: HostAndPort, error: PeerProtocolError },
@@ -52,10 +52,10 @@ impl DialError {
     pub(crate) fn is_misconfiguration(&self) -> bool {
         match self {
             DialError::NoAddress(_) => true,
-            DialError::Unwelcome { refusal, .. } => {
+            DialError::Unwelcome { rejection, .. } => {
                 // These two rejections stop once the membership has reached all nodes.
                 let is_temporary = matches!(
-                    refusal,
+                    rejection,
                     HandshakeRejection::NotAMember { .. } | HandshakeRejection::AnotherIncarnation { .. }
                 );
                 !is_temporary
@@ -63,7 +63,7 @@ impl DialError {
             DialError::Wire { error, .. } => {
                 matches!(
                     error,
-                    PeerProtocolError::Foreign(_) | PeerProtocolError::OtherLevel(_) | PeerProtocolError::Tls(_)
+                    PeerProtocolError::Foreign(_) | PeerProtocolError::OtherVersion(_) | PeerProtocolError::Tls(_)
                 )
             }
             DialError::Refused { .. } | DialError::Silent { .. } => false,
@@ -89,7 +89,7 @@ pub struct DialTarget {
     /// The peer's node protocol address.
     pub address: HostAndPort,
     /// The cluster version to use on this connection.
-    pub level: ClusterVersion,
+    pub version: ClusterVersion,
 }
 
 /// Time to wait for a connection attempt before also trying the host's next IP address.
@@ -173,7 +173,7 @@ async fn handshake(
     timeout: Duration,
     log_position: impl Future<Output = (Term, LogPosition)>,
 ) -> Result<OutboundPeerConnection, DialError> {
-    let DialTarget { node, incarnation, address, level: version } = target;
+    let DialTarget { node, incarnation, address, version } = target;
     let wire_error = |error: PeerProtocolError| DialError::Wire { address: address.clone(), error };
     stream.set_nodelay(true).map_err(|error| wire_error(error.into()))?;
     net::set_user_timeout(&stream, TCP_USER_TIMEOUT).map_err(|error| wire_error(error.into()))?;
@@ -194,11 +194,11 @@ async fn handshake(
 
     let introduction = match reader.message(MAX_HANDSHAKE_BYTES).await.map_err(wire_error)? {
         Some(PeerHandshakeResponse::Accepted(introduction)) => introduction,
-        Some(PeerHandshakeResponse::Refused(refusal)) => return Err(DialError::Unwelcome { address, refusal }),
+        Some(PeerHandshakeResponse::Refused(rejection)) => return Err(DialError::Unwelcome { address, rejection }),
         None => return Err(wire_error(PeerProtocolError::Truncated)),
     };
-    if let Err(refusal) = check_identity(introduction.member, node, incarnation) {
-        return Err(DialError::Unwelcome { address, refusal });
+    if let Err(rejection) = check_identity(introduction.member, node, incarnation) {
+        return Err(DialError::Unwelcome { address, rejection });
     }
     Ok(OutboundPeerConnection { reader, writer, introduction })
 }
@@ -256,12 +256,12 @@ async fn connect_tcp(address: &HostAndPort) -> Result<TcpStream, DialError> {
 /// Checks whether `address` accepts TCP connections, without sending any data.
 pub async fn probe(address: &HostAndPort, timeout: Duration) -> PortProbeOutcome {
     let Ok(connected) = tokio::time::timeout(timeout, connect_tcp(address)).await else {
-        return PortProbeOutcome::NoAnswer;
+        return PortProbeOutcome::NoResponse;
     };
     match connected {
         Ok(_) => PortProbeOutcome::Connected,
         Err(DialError::Refused { .. }) => PortProbeOutcome::Refused,
-        Err(_) => PortProbeOutcome::NoAnswer,
+        Err(_) => PortProbeOutcome::NoResponse,
     }
 }
 

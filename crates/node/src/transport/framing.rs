@@ -37,7 +37,7 @@ pub enum PeerProtocolError {
     Foreign(#[from] UnknownProtocolError),
     /// One of the two binaries does not support the cluster version.
     #[error(transparent)]
-    OtherLevel(#[from] VersionMismatchError),
+    OtherVersion(#[from] VersionMismatchError),
     #[error("frame of {have} bytes exceeds the limit of {limit} bytes")]
     TooLong {
         /// The length from the frame's prefix.

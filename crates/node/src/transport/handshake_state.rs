@@ -25,14 +25,14 @@ pub enum OwnMembershipStatus {
     /// A member does not recognize this incarnation, possibly because that member is lagging.
     Unknown,
     /// This node's data is stale: it lacks entries that the node previously acknowledged.
-    OldCopy(StaleData),
+    StaleData(StaleData),
     /// This incarnation was removed and can never rejoin.
     Removed,
 }
 
 impl OwnMembershipStatus {
     pub(crate) fn stale_data(self) -> Option<StaleData> {
-        if let OwnMembershipStatus::OldCopy(stale_data) = self { Some(stale_data) } else { None }
+        if let OwnMembershipStatus::StaleData(stale_data) = self { Some(stale_data) } else { None }
     }
 }
 
@@ -59,24 +59,24 @@ impl PeerRegistry {
         match result {
             Ok(connection) => {
                 let member = connection.introduction.member;
-                let identity = (member, connection.introduction.place.clone());
+                let identity = (member, connection.introduction.addresses.clone());
                 self.identities.lock().insert(node, identity);
                 self.lost_members.send_if_modified(|lost| lost.remove(&member));
             }
-            Err(DialError::Unwelcome { refusal, .. }) => self.record_rejection(refusal),
+            Err(DialError::Unwelcome { rejection, .. }) => self.record_rejection(rejection),
             Err(_) => {}
         }
     }
 
     /// Records what a rejection reveals about this node's membership or about the peer's data.
-    fn record_rejection(&self, refusal: &HandshakeRejection) {
-        match *refusal {
+    fn record_rejection(&self, rejection: &HandshakeRejection) {
+        match *rejection {
             HandshakeRejection::NotAMember { .. } => self.report_status(OwnMembershipStatus::Unknown),
             HandshakeRejection::Removed { .. } => self.report_status(OwnMembershipStatus::Removed),
             // The stale member may be either end of the connection.
-            HandshakeRejection::OldCopy { caller: stale_member, has: log_end, had: acknowledged } => {
+            HandshakeRejection::StaleData { caller: stale_member, has: log_end, had: acknowledged } => {
                 if stale_member == self.local_id {
-                    self.report_status(OwnMembershipStatus::OldCopy(StaleData { has: log_end, had: acknowledged }));
+                    self.report_status(OwnMembershipStatus::StaleData(StaleData { has: log_end, had: acknowledged }));
                 } else {
                     self.mark_lost(stale_member);
                 }
@@ -132,10 +132,10 @@ mod tests {
     fn most_severe_status_is_kept() {
         let caller = MemberId::from(1);
         let registry = PeerRegistry::new(caller);
-        let stale = OwnMembershipStatus::OldCopy(StaleData { has: HAS, had: HAD });
+        let stale = OwnMembershipStatus::StaleData(StaleData { has: HAS, had: HAD });
         for (rejection, expected) in [
             (HandshakeRejection::NotAMember { caller }, OwnMembershipStatus::Unknown),
-            (HandshakeRejection::OldCopy { caller, has: HAS, had: HAD }, stale),
+            (HandshakeRejection::StaleData { caller, has: HAS, had: HAD }, stale),
             (HandshakeRejection::NotAMember { caller }, stale),
             (HandshakeRejection::Removed { caller }, OwnMembershipStatus::Removed),
         ] {
@@ -148,7 +148,7 @@ mod tests {
     fn stale_and_replaced_peers_are_lost() {
         let [local, stale, replaced, replacement] = [1, 2, 3, 4].map(MemberId::from);
         let registry = PeerRegistry::new(local);
-        registry.record_rejection(&HandshakeRejection::OldCopy { caller: stale, has: HAS, had: HAD });
+        registry.record_rejection(&HandshakeRejection::StaleData { caller: stale, has: HAS, had: HAD });
         registry.record_rejection(&HandshakeRejection::AnotherIncarnation { asked: replaced, here: replacement });
         assert_eq!(*registry.lost_members().borrow(), BTreeSet::from([stale, replaced]));
         assert_eq!(*registry.membership_status().borrow(), OwnMembershipStatus::Undisputed);

@@ -11,7 +11,7 @@
 //! A node has *stale data* if its log lacks entries that it once acknowledged. A node is *paused* while its process or
 //! computer is suspended. An [`Arrival`] marks a moment, so that one can later ask whether there was a pause since.
 //!
-//! In the protocol's names, `Kept` and `Pieces` refer to blobs and their chunks.
+//! In the protocol's names, `Pieces` are the chunks of blobs.
 
 #[cfg(test)]
 mod tests;
@@ -99,7 +99,7 @@ pub trait PeerMessageHandler: Send + Sync + 'static {
 pub struct PeerListenerConfig {
     pub me: MemberId,
     /// This node's addresses, advertised in the handshake.
-    pub place: MemberAddresses,
+    pub addresses: MemberAddresses,
     /// All configured nodes, including this one. They are admitted until the first membership exists. Empty on a
     /// joining node that has no configured peers, which admits any node of the cluster.
     pub nodes: Vec<NodeId>,
@@ -309,7 +309,7 @@ impl<I: PeerMessageHandler> PeerListener<I> {
             reason,
             ConnectionCloseReason::Evicted | ConnectionCloseReason::Rejected(HandshakeRejection::NotAMember { .. })
         );
-        is_about_membership && !self.config.membership.borrow().places.contains_key(&self.config.me)
+        is_about_membership && !self.config.membership.borrow().addresses.contains_key(&self.config.me)
     }
 
     /// Releases the slot. Returns `false` if a newer connection holds it, in which case this disconnect does not
@@ -361,7 +361,7 @@ impl<I: PeerMessageHandler> PeerListener<I> {
         writer: &mut PeerWriteHalf,
     ) -> Result<HandshakeOutcome, ConnectionCloseReason> {
         let timeout = self.config.greeting_timeout;
-        let cluster_version = self.config.logs.level();
+        let cluster_version = self.config.logs.cluster_version();
         let remaining = timeout.saturating_sub(time::now().since(start));
         let Ok(received) = tokio::time::timeout(remaining, read_hello(reader, writer, cluster_version)).await else {
             return Err(ConnectionCloseReason::HandshakeTimeout(timeout));
@@ -377,7 +377,8 @@ impl<I: PeerMessageHandler> PeerListener<I> {
                 let Ok((_, last_log)) = tokio::time::timeout(timeout, self.config.logs.end()).await else {
                     return Err(ConnectionCloseReason::RaftStalled(timeout));
                 };
-                let status = HandshakeNodeStatus { member: self.config.me, place: self.config.place.clone(), last_log };
+                let status =
+                    HandshakeNodeStatus { member: self.config.me, addresses: self.config.addresses.clone(), last_log };
                 PeerHandshakeResponse::Accepted(status)
             }
             Some(rejection) => PeerHandshakeResponse::Refused(rejection.clone()),
@@ -404,14 +405,8 @@ impl<I: PeerMessageHandler> PeerListener<I> {
     ) -> Option<HandshakeRejection> {
         let PeerListenerConfig { me, nodes, membership, own_status, .. } = &self.config;
         let stale_data = own_status.borrow().stale_data();
-        AdmissionContext {
-            me: *me,
-            nodes,
-            membership: &membership.borrow(),
-            confirmed: acked_positions,
-            old_copy: stale_data,
-        }
-        .check_handshake(hello, certified_id)
+        AdmissionContext { me: *me, nodes, membership: &membership.borrow(), confirmed: acked_positions, stale_data }
+            .check_handshake(hello, certified_id)
     }
 
     /// Resolves when the peer must be disconnected, either because it was removed or because this node's data is stale.
@@ -552,8 +547,8 @@ impl<I: PeerMessageHandler> PeerListener<I> {
             PeerWireFrame::Raft { id, request } if matches!(purpose, PeerTrafficClass::Raft(_)) => {
                 Ok(Some(InboundPeerRequest::Raft { id, request: request.0 }))
             }
-            PeerWireFrame::Kept { id, request }
-                if matches!(purpose, PeerTrafficClass::Kept | PeerTrafficClass::Pieces) =>
+            PeerWireFrame::Blob { id, request }
+                if matches!(purpose, PeerTrafficClass::Blob | PeerTrafficClass::Pieces) =>
             {
                 Ok(Some(InboundPeerRequest::Blob { id, request }))
             }
@@ -573,7 +568,7 @@ impl<I: PeerMessageHandler> PeerListener<I> {
                 PeerWireFrame::RaftResponse { id, response: OpaqueBytes(self.handler.raft(from, request).await) }
             }
             InboundPeerRequest::Blob { id, request } => {
-                PeerWireFrame::KeptResponse { id, response: self.handler.blob_request(from, request).await }
+                PeerWireFrame::BlobResponse { id, response: self.handler.blob_request(from, request).await }
             }
         }
     }
@@ -646,7 +641,7 @@ fn is_request(frame: &PeerWireFrame) -> bool {
         PeerWireFrame::Raft { .. }
             | PeerWireFrame::StateSync { .. }
             | PeerWireFrame::Change { .. }
-            | PeerWireFrame::Kept { .. }
+            | PeerWireFrame::Blob { .. }
     )
 }
 
@@ -662,7 +657,7 @@ fn frame_type(frame: &PeerWireFrame) -> &'static str {
         PeerWireFrame::RaftResponse { .. } => "Raft response",
         PeerWireFrame::Change { .. } => "membership change request",
         PeerWireFrame::ChangeResponse { .. } => "membership change response",
-        PeerWireFrame::Kept { .. } => "blob request",
-        PeerWireFrame::KeptResponse { .. } => "blob response",
+        PeerWireFrame::Blob { .. } => "blob request",
+        PeerWireFrame::BlobResponse { .. } => "blob response",
     }
 }

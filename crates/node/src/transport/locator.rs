@@ -103,7 +103,7 @@ async fn try_address(
         node: peer.node,
         incarnation: peer.incarnation.get().copied(),
         address: address.clone(),
-        level: dialer.raft_log.level(),
+        version: dialer.raft_log.cluster_version(),
     };
     let is_local = address.to_socket_addr().is_some_and(|address| is_own_network_address(address.ip()));
     // An `Admission` connection consists of only the handshake.
@@ -112,7 +112,7 @@ async fn try_address(
             // A peer on this computer may respond at several of the computer's addresses. Accept only the advertised
             // one. The peer would adopt any other address at which it is dialed (`daemon/discovery.rs`), even one that
             // other computers cannot reach.
-            let is_advertised = connection.introduction.place.peer == address;
+            let is_advertised = connection.introduction.addresses.peer == address;
             if is_local && !is_advertised { Err(UnusableAddressError) } else { Ok(address) }
         }
         // The peer is there, but rejects this node as removed or stale. Use the address, so that the regular
@@ -124,9 +124,9 @@ async fn try_address(
 
 /// Whether `error` says that `member` was removed, or runs on an old copy of its data.
 fn is_removed_or_stale(member: MemberId, error: &DialError) -> bool {
-    let DialError::Unwelcome { refusal, .. } = error else { return false };
-    match refusal {
-        HandshakeRejection::Removed { caller } | HandshakeRejection::OldCopy { caller, .. } => *caller == member,
+    let DialError::Unwelcome { rejection, .. } = error else { return false };
+    match rejection {
+        HandshakeRejection::Removed { caller } | HandshakeRejection::StaleData { caller, .. } => *caller == member,
         _ => false,
     }
 }
@@ -141,12 +141,12 @@ mod tests {
     fn only_this_nodes_removal_or_stale_data_confirms_an_address() {
         let caller = MemberId::from(1);
         let position = LogPosition::default();
-        for (refusal, expected) in [
+        for (rejection, expected) in [
             (HandshakeRejection::Removed { caller }, true),
-            (HandshakeRejection::OldCopy { caller, has: position, had: position }, true),
+            (HandshakeRejection::StaleData { caller, has: position, had: position }, true),
             (HandshakeRejection::NotAMember { caller }, false),
         ] {
-            let error = DialError::Unwelcome { address: "peer.example:9002".parse().unwrap(), refusal };
+            let error = DialError::Unwelcome { address: "peer.example:9002".parse().unwrap(), rejection };
             assert_eq!(is_removed_or_stale(caller, &error), expected, "{error}");
             assert!(!is_removed_or_stale(MemberId::from(2), &error), "{error}");
         }

@@ -19,7 +19,7 @@ pub trait LogPositionSource: Debug + Send + Sync + 'static {
     fn end(&self) -> BoxFuture<'_, (Term, LogPosition)>;
 
     /// Returns the cluster version as known to this node.
-    fn level(&self) -> ClusterVersion;
+    fn cluster_version(&self) -> ClusterVersion;
 }
 
 /// Test stub for a follower with an empty log.
@@ -37,7 +37,7 @@ impl LogPositionSource for EmptyLogStub {
         Box::pin(async { Default::default() })
     }
 
-    fn level(&self) -> ClusterVersion {
+    fn cluster_version(&self) -> ClusterVersion {
         ClusterVersion::OLDEST
     }
 }

@@ -6,7 +6,7 @@
 //! of a node. Connections lead to members, except before the first membership, when only node IDs are known.
 //!
 //! The [`FailureGate`] is closed while this node simulates a failure, and a link is *cut* during a simulated partition.
-//! In the protocol's names, `Kept` and `Pieces` refer to blobs and their chunks, and `level` is the cluster version.
+//! In the protocol's names, `Pieces` are the chunks of blobs.
 
 pub mod dial;
 pub use image_cloud_base::dns;
@@ -190,7 +190,7 @@ impl PeerPool {
         let mut peers = shared.peers.write();
         // The connections that remain in `previous` close when this function returns.
         let mut previous = std::mem::take(&mut peers.connections);
-        for (member, addresses) in &membership.places {
+        for (member, addresses) in &membership.addresses {
             let key = (member.node, Some(member.incarnation));
             // The routes contain every member except this node.
             if !routes.contains(key) {
@@ -219,7 +219,7 @@ impl PeerPool {
         version: ClusterVersion,
         timeout: Duration,
     ) -> Result<HandshakeNodeStatus, DialError> {
-        let target = DialTarget { node: to, incarnation: None, address, level: version };
+        let target = DialTarget { node: to, incarnation: None, address, version };
         let connection =
             self.shared.dialer.connect(target, PeerTrafficClass::Admission, DialTimeouts::within(timeout)).await?;
         Ok(connection.introduction)
@@ -252,7 +252,7 @@ impl PeerPool {
 
     /// Marks this node's data as stale, as detected by a previous run.
     pub(crate) fn mark_stale(&self, stale_data: StaleData) {
-        self.shared.dialer.registry.report_status(OwnMembershipStatus::OldCopy(stale_data));
+        self.shared.dialer.registry.report_status(OwnMembershipStatus::StaleData(stale_data));
     }
 
     /// Records a heartbeat from `member`, which shows that its host is reachable.
@@ -293,12 +293,12 @@ impl PeerPool {
     }
 
     async fn responds_within(&self, member: MemberId, address: &HostAndPort, timeouts: DialTimeouts) -> bool {
-        let level = self.shared.dialer.raft_log.level();
-        let target = DialTarget { node: member.node, incarnation: None, address: address.clone(), level };
+        let version = self.shared.dialer.raft_log.cluster_version();
+        let target = DialTarget { node: member.node, incarnation: None, address: address.clone(), version };
         match self.shared.dialer.connect(target, PeerTrafficClass::Admission, timeouts).await {
             Ok(connection) => connection.introduction.member == member,
             // The responder has this node's own ID, so it is this node or a copy of it.
-            Err(DialError::Unwelcome { refusal: HandshakeRejection::SameNode { node }, .. }) => node == member.node,
+            Err(DialError::Unwelcome { rejection: HandshakeRejection::SameNode { node }, .. }) => node == member.node,
             Err(_) => false,
         }
     }
@@ -367,7 +367,7 @@ impl PeerPool {
         let build_frame = |id| PeerWireFrame::StateSync { id, request };
         match self.call(MessageDestination::Node(to), PeerTrafficClass::Control, build_frame, timeout).await? {
             PeerWireFrame::StateSyncResponse { response, .. } => Ok(response),
-            _ => Err(RpcError::WrongAnswer),
+            _ => Err(RpcError::UnexpectedResponse),
         }
     }
 
@@ -381,7 +381,7 @@ impl PeerPool {
         let build_frame = |id| PeerWireFrame::Change { id, request: OpaqueBytes(request) };
         match self.call(MessageDestination::Node(to), PeerTrafficClass::Control, build_frame, timeout).await? {
             PeerWireFrame::ChangeResponse { response, .. } => Ok(response.0),
-            _ => Err(RpcError::WrongAnswer),
+            _ => Err(RpcError::UnexpectedResponse),
         }
     }
 
@@ -396,7 +396,7 @@ impl PeerPool {
         let build_frame = |id| PeerWireFrame::Raft { id, request: OpaqueBytes(request) };
         match self.call(MessageDestination::Member(to), PeerTrafficClass::Raft(kind), build_frame, timeout).await? {
             PeerWireFrame::RaftResponse { response, .. } => Ok(response.0),
-            _ => Err(RpcError::WrongAnswer),
+            _ => Err(RpcError::UnexpectedResponse),
         }
     }
 
@@ -409,11 +409,11 @@ impl PeerPool {
     ) -> Result<BlobResponse, RpcError> {
         // A replication request (`Take`) waits for blob chunks, so the chunks travel on a separate connection.
         let purpose =
-            if matches!(request, BlobRequest::Take(_)) { PeerTrafficClass::Kept } else { PeerTrafficClass::Pieces };
-        let build_frame = |id| PeerWireFrame::Kept { id, request };
+            if matches!(request, BlobRequest::Take(_)) { PeerTrafficClass::Blob } else { PeerTrafficClass::Pieces };
+        let build_frame = |id| PeerWireFrame::Blob { id, request };
         match self.call(MessageDestination::Member(to), purpose, build_frame, timeout).await? {
-            PeerWireFrame::KeptResponse { response, .. } => Ok(response),
-            _ => Err(RpcError::WrongAnswer),
+            PeerWireFrame::BlobResponse { response, .. } => Ok(response),
+            _ => Err(RpcError::UnexpectedResponse),
         }
     }
 
@@ -433,13 +433,13 @@ impl PeerPool {
             let peers = self.shared.read_peers();
             peers.get(MessageDestination::Node(to)).map(|entry| entry.peer.addresses.current())
         };
-        let Some(address) = address else { return PortProbeOutcome::NoAnswer };
+        let Some(address) = address else { return PortProbeOutcome::NoResponse };
 
         let delay = self.injected_probe_delay(to, timeout);
         tokio::time::sleep(delay).await;
         let remaining = timeout - delay;
         if remaining.is_zero() {
-            return PortProbeOutcome::NoAnswer;
+            return PortProbeOutcome::NoResponse;
         }
         probe(&address, remaining).await
     }
@@ -557,7 +557,7 @@ impl PeerPoolState {
         tasks.spawn(locator::run(self.dialer.clone(), peer.clone(), self.gate.clone(), self.faults.clone()));
 
         let raft_purposes = RaftConnectionKind::ALL.map(PeerTrafficClass::Raft);
-        let other_purposes = [PeerTrafficClass::Control, PeerTrafficClass::Kept, PeerTrafficClass::Pieces];
+        let other_purposes = [PeerTrafficClass::Control, PeerTrafficClass::Blob, PeerTrafficClass::Pieces];
         let mut queues = BTreeMap::new();
         for purpose in raft_purposes.into_iter().chain(other_purposes) {
             let (sender, receiver) = mpsc::channel(SEND_QUEUE_CAPACITY);

@@ -29,7 +29,7 @@ impl PeerRoutes {
         if membership.is_empty() {
             return None;
         }
-        let others = membership.places.keys().filter(|member| **member != me);
+        let others = membership.addresses.keys().filter(|member| **member != me);
         let current = membership.nodes().into_iter().filter_map(|node| membership.resolve_member(node));
         Some(PeerRoutes {
             dialed: others.map(|member| (member.node, Some(member.incarnation))).collect(),
@@ -65,9 +65,9 @@ mod tests {
     fn both_incarnations_are_dialed_during_a_replacement_but_the_voter_gets_the_nodes_messages() {
         let [me, voter, stranger] = [1, 2, 3].map(MemberId::from);
         let learner = MemberId { incarnation: Incarnation(9), ..voter };
-        let places = [me, voter, learner].map(|member| (member, MemberAddresses::default())).into();
+        let addresses = [me, voter, learner].map(|member| (member, MemberAddresses::default())).into();
         let voters = BTreeSet::from([me, voter]);
-        let membership = Membership { places, next_voters: voters.clone(), voters, ..Membership::default() };
+        let membership = Membership { addresses, next_voters: voters.clone(), voters, ..Membership::default() };
         let routes = PeerRoutes::from_membership(me, &membership).unwrap();
         assert_eq!(routes.to_node(NodeId(2)), (NodeId(2), Some(voter.incarnation)));
         assert_eq!(routes.to_member(learner), (NodeId(2), Some(learner.incarnation)));

@@ -46,7 +46,7 @@ pub enum RpcError {
     #[error(transparent)]
     TooLong(#[from] CodecError),
     #[error("response type does not match the request")]
-    WrongAnswer,
+    UnexpectedResponse,
 }
 
 /// A frame queued for the peer. For a request, `waiter` holds its ID and response channel.
@@ -194,7 +194,7 @@ impl ConnectionState {
             PeerWireFrame::StateSyncResponse { id, .. }
             | PeerWireFrame::RaftResponse { id, .. }
             | PeerWireFrame::ChangeResponse { id, .. }
-            | PeerWireFrame::KeptResponse { id, .. } => id,
+            | PeerWireFrame::BlobResponse { id, .. } => id,
             _ => return NextStep::Close { reason: "the peer sent a frame that is not a response".to_owned() },
         };
         let waiter = self.waiters.remove(id);

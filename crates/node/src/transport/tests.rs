@@ -31,7 +31,7 @@ fn member(node: u16) -> MemberId {
 }
 
 fn target(address: std::net::SocketAddr) -> DialTarget {
-    DialTarget { node: NodeId(2), incarnation: None, address: address.into(), level: ClusterVersion::OLDEST }
+    DialTarget { node: NodeId(2), incarnation: None, address: address.into(), version: ClusterVersion::OLDEST }
 }
 
 fn open_pool(address: std::net::SocketAddr) -> PeerPool {
@@ -47,8 +47,8 @@ fn open_pool_with_tls(tls: NodeTlsConfig, address: std::net::SocketAddr) -> Peer
 
 /// Returns the handshake response of node 2.
 fn welcome(address: std::net::SocketAddr) -> Vec<u8> {
-    let place = MemberAddresses::new(address, address);
-    let introduction = HandshakeNodeStatus { member: member(2), place, last_log: LogPosition::default() };
+    let addresses = MemberAddresses::new(address, address);
+    let introduction = HandshakeNodeStatus { member: member(2), addresses, last_log: LogPosition::default() };
     let frame = encode_frame(&PeerHandshakeResponse::Accepted(introduction)).unwrap();
     [&peer_frame::preamble(ClusterVersion::OLDEST)[..], &frame].concat()
 }

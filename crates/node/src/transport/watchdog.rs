@@ -47,7 +47,8 @@ impl PeerWatchdog {
             let started_at = time::now();
             let outcome = probe_peer().await;
             // A heartbeat that has arrived during the probe shows that the host is reachable.
-            if outcome == Some(PortProbeOutcome::NoAnswer) && !self.has_heartbeat_since_check.load(Ordering::Relaxed) {
+            if outcome == Some(PortProbeOutcome::NoResponse) && !self.has_heartbeat_since_check.load(Ordering::Relaxed)
+            {
                 self.last_unanswered_probe.send_replace(Some(started_at));
             }
         }
@@ -94,8 +95,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_silent_and_unreachable_peer_is_disconnected() {
-        assert!(is_closed(PortProbeOutcome::NoAnswer, |_| {}).await);
+        assert!(is_closed(PortProbeOutcome::NoResponse, |_| {}).await);
         assert!(!is_closed(PortProbeOutcome::Connected, |_| {}).await, "a hung node keeps its connections");
-        assert!(!is_closed(PortProbeOutcome::NoAnswer, PeerWatchdog::record_heartbeat).await);
+        assert!(!is_closed(PortProbeOutcome::NoResponse, PeerWatchdog::record_heartbeat).await);
     }
 }

@@ -38,7 +38,7 @@ impl<'a> AlbumContext<'a> {
             users.extend(session.find_user(name).await?);
         }
         let execution = Execution::new(sharer, photos, users);
-        for &image in record.album.pictures.iter().chain(&record.state.former_images) {
+        for &image in record.album.images.iter().chain(&record.state.former_images) {
             if photos.read(|_, world| world.catalog.get(image).is_none()) {
                 photos.entry_or(CatalogEntry::unknown(image));
             }
@@ -81,7 +81,7 @@ impl<'a> AlbumContext<'a> {
         let mut contents: Vec<Contents> = self.execution.inputs.iter().map(|input| input.contents.clone()).collect();
         photos.read(|record, world| {
             let link_copies = state.links.keys().filter_map(|id| world.links.get(id)).flat_map(|link| &link.copies);
-            let images = album.pictures.iter().chain(&state.former_images).chain(link_copies);
+            let images = album.images.iter().chain(&state.former_images).chain(link_copies);
             contents.extend(images.map(|image| world.catalog.contents(*image)));
             let gifts = record.gifts.values().filter(|gift| gift.numbers.contains_key(&route));
             contents.extend(gifts.map(|gift| gift.contents.clone()));
@@ -144,7 +144,7 @@ impl<'a> AlbumContext<'a> {
             (stem(Path::new(&sanitize_name(&entry.name))), entry.original)
         };
         let mut unmatched: BTreeMap<_, Vec<ImageId>> = BTreeMap::new();
-        for &image in &record.album.pictures {
+        for &image in &record.album.images {
             if key_of(image).1.is_none()
                 && let Ok((file, path)) = self.execution.read_copy(image).await
             {

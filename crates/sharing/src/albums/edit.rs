@@ -178,7 +178,7 @@ impl<'a> AlbumContext<'a> {
         }
 
         let sources: Vec<&ImageSource> = edit.add.iter().collect();
-        let members = self.record().album.pictures;
+        let members = self.record().album.images;
         self.execution.read_inputs(&sources, &members).await?;
         self.observe().await?;
         photos.start_giving()?;
@@ -236,7 +236,7 @@ impl<'a> AlbumContext<'a> {
         for link in other_links.into_iter().filter_map(|id| photos.link(id)) {
             let images = photos.read(|record, world| {
                 let photo_of = |image: &ImageId| record.photo(&world.catalog.contents(*image));
-                let in_album: BTreeSet<_> = album.pictures.iter().map(photo_of).collect();
+                let in_album: BTreeSet<_> = album.images.iter().map(photo_of).collect();
                 link.rights.iter().filter(|(copy, views)| views.left > 0 && in_album.contains(&photo_of(copy))).count()
             });
             if images > 0 {
@@ -248,7 +248,7 @@ impl<'a> AlbumContext<'a> {
 
     /// Returns the contents whose blocks the edit lifts. That includes a photo that it removes and adds again.
     fn restored_contents(&self, edit: &AlbumEdit, removed: &[Contents]) -> BTreeSet<Contents> {
-        let members = self.record().album.pictures;
+        let members = self.record().album.images;
         self.execution.photos.read(|record, world| {
             if edit.restore && edit.add.is_empty() {
                 return members.iter().map(|image| world.catalog.contents(*image)).collect();

@@ -48,7 +48,7 @@ impl AlbumContext<'_> {
         let record = self.record();
         let mut reports = Vec::new();
         if edit.delete {
-            changes.remove_images.extend(&record.album.pictures);
+            changes.remove_images.extend(&record.album.images);
             changes.remove_recipients.extend(record.album.readers.keys().cloned());
             changes.remove_links.extend(record.state.links.keys());
         }
@@ -73,7 +73,7 @@ impl AlbumContext<'_> {
                 |images| photos.read(|record, world| select_images(selector, contents.as_ref(), images, record, world));
             let is_former_recipient = record.state.former_link_names.contains(&name)
                 || record.state.former_recipients.iter().any(|user| fold_name(user) == name);
-            let selected = select(&record.album.pictures);
+            let selected = select(&record.album.images);
             if let Some(&image) = selected.first() {
                 self.check_one_photo(selector, &selected)?;
                 changes.remove_images.extend(selected);

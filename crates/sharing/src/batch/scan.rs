@@ -327,7 +327,7 @@ async fn owned_images(owner: &UserSession) -> Result<BTreeSet<ImageId>, ClientEr
     let mut images: BTreeSet<ImageId> = recorded.iter().map(|owned| owned.image).collect();
     let inbox = owner.cluster.list_inbox(signer).await?;
     for item in inbox {
-        if item.from.id == signer.user && matches!(item.matter, InboxItemKind::Offer { .. }) {
+        if item.from.id == signer.user && matches!(item.kind, InboxItemKind::Offer { .. }) {
             images.insert(item.image);
         }
     }

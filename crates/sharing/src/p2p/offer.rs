@@ -46,18 +46,9 @@ impl IncomingOffer {
     /// # Errors
     /// Fails if the item is not an offer to `recipient`, or if the offer is closed.
     pub fn from_inbox_item(item: &DecryptedInboxItem, recipient: UserId) -> Result<IncomingOffer, P2pTransferError> {
-        let DecryptedInboxItem { letter: stored_item, picture: image_name } = item;
+        let DecryptedInboxItem { item: stored_item, image_name } = item;
         let InboxItem {
-            number,
-            from: owner,
-            to: addressee,
-            image,
-            matter: kind,
-            state,
-            until: expires_at,
-            presence,
-            kept: blob,
-            ..
+            number, from: owner, to: addressee, image, kind, state, until: expires_at, presence, blob, ..
         } = stored_item.clone();
         let InboxItemKind::Offer { bytes, hash } = kind else { return Err(P2pTransferError::NoOffer { number }) };
         let is_for_recipient = addressee.is_some_and(|user| user.id == recipient);

@@ -1,7 +1,7 @@
 //! The owner's side of a transfer: serves offered images to their recipients and announces its addresses to the cluster
 //! every minute.
 //!
-//! An *offer* is an inbox item (`letter`) that lets one recipient download one image. The owner's *presence* lists
+//! An *offer* is an inbox item that lets one recipient download one image. The owner's *presence* lists
 //! their addresses and their *relay node*, which forwards the connections of recipients who cannot connect directly.
 
 use std::any::Any;
@@ -142,7 +142,7 @@ impl P2pServer {
         let addresses = self.addresses().await;
         // Each inbox item that this user has sent shows the presence that the cluster currently has for them.
         let items = self.session.inbox().await.unwrap_or_default();
-        let sent_items = items.into_iter().map(|item| item.letter).filter(|item| item.from.id == user);
+        let sent_items = items.into_iter().map(|item| item.item).filter(|item| item.from.id == user);
         let mut presences = sent_items.filter_map(|item| item.presence);
         let has_another_process_announced = presences.any(|presence| presence.addresses != addresses);
         if !has_another_process_announced {
@@ -259,7 +259,7 @@ async fn open_offered_file(
 /// presented.
 fn authorize_offer(peer_key: &PeerPublicKey, owner: &UserSession, item: &InboxItem) -> Option<(ImageId, u64)> {
     let recipient = item.to.as_ref()?;
-    let InboxItemKind::Offer { bytes, .. } = item.matter else { return None };
+    let InboxItemKind::Offer { bytes, .. } = item.kind else { return None };
     let is_open = matches!(item.state, InboxItemState::Open | InboxItemState::Fetched);
     let is_recipient = !recipient.is_expelled && to_spki(&recipient.keys.signing).as_ref() == peer_key.0;
     let is_from_owner = item.from.id == owner.identity.user();

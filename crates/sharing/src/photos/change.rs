@@ -498,7 +498,7 @@ impl Photos<'_> {
     ) -> Result<Result<InboxResponse, WithheldImage>, SharingError> {
         let approval = InboxRequest::Approve { number: request.number, views };
         let (InboxItemKind::Request { views: requested }, true) =
-            (&request.matter, request.state == InboxItemState::Open)
+            (&request.kind, request.state == InboxItemState::Open)
         else {
             // The cluster says why it cannot be approved.
             return self.session.send_inbox_request(&approval).await.map(Ok);

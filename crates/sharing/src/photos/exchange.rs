@@ -52,7 +52,7 @@ impl Photos<'_> {
         let after = self.with_log(|log| log.history.last_part());
         let state = self.session.cluster.owner_state(self.session.signer(), after).await?;
         let fence = state.fence;
-        if self.session.about.keeps_pictures {
+        if self.session.about.stores_images {
             let after = after.filter(|_| state.skipped > 0);
             let result = self.read_parts(Exchange { after, ..Exchange::default() }, state).await;
             self.note_exchange_error(result.err());
@@ -139,7 +139,7 @@ impl Photos<'_> {
 
     /// Stores the lines and the copies that the cluster lacks. Sends nothing if there are none.
     pub(super) async fn push(&self) -> Result<(), SharingError> {
-        if !self.is_fenced() || !self.session.about.keeps_pictures {
+        if !self.is_fenced() || !self.session.about.stores_images {
             return Ok(());
         }
         self.log_new_copies();

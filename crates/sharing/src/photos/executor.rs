@@ -403,7 +403,7 @@ impl<'a> Photos<'a> {
     pub(crate) async fn open_offers(&self) -> Result<Vec<InboxItem>, SharingError> {
         let mut items = self.session.cluster.list_inbox(self.session.signer()).await?;
         items.retain(|item| {
-            let is_offer = matches!(item.matter, InboxItemKind::Offer { .. });
+            let is_offer = matches!(item.kind, InboxItemKind::Offer { .. });
             let is_active = matches!(item.state, InboxItemState::Open | InboxItemState::Fetched);
             is_offer && is_active && item.from.id == self.session.identity.user()
         });

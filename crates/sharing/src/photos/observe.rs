@@ -120,6 +120,6 @@ fn needs_terms(record: &Record, world: &World, image: ImageId, state: &CopyState
         |holder| !record.gifts.contains_key(&(image, holder)) && !record.old_copies.contains(&(image, holder));
     let has_unrecorded_gift =
         world.holders.keys().any(|holder| state.rights.contains_key(holder) && is_unrecorded(*holder));
-    let is_in_album = || world.albums.iter().any(|album| album.album.pictures.contains(&image));
+    let is_in_album = || world.albums.iter().any(|album| album.album.images.contains(&image));
     state.expires.is_some() || (has_unrecorded_gift && !is_in_album())
 }

@@ -203,7 +203,7 @@ impl Describer<'_> {
     fn has_left_album(&self, (image, holder): Holding) -> bool {
         let name = self.world.holder_name(holder);
         let has_left = |AlbumRecord { album, state }: &AlbumRecord| {
-            let has_recipient_left = album.pictures.contains(&image) && state.former_recipients.contains(&name);
+            let has_recipient_left = album.images.contains(&image) && state.former_recipients.contains(&name);
             state.former_images.contains(&image) || (has_recipient_left && !album.readers.contains_key(&name))
         };
         self.world.albums.iter().any(has_left)

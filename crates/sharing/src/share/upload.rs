@@ -38,7 +38,7 @@ impl Execution<'_> {
         report: &mut SharedImage,
     ) -> Result<Storage, SharingError> {
         let session = self.photos.session;
-        if self.sharer.request.storage == ClusterStorage::Off || !session.about.keeps_pictures {
+        if self.sharer.request.storage == ClusterStorage::Off || !session.about.stores_images {
             return Ok(Storage::Owner);
         }
         let prepared = session.prepare_blob(file, metadata);
@@ -89,6 +89,6 @@ impl Execution<'_> {
         let lost_shares = session.cluster.lost_shares(session.signer()).await?.shares;
         let lost: BTreeSet<u64> = lost_shares.iter().map(|share| share.number).collect();
         let intact = self.photos.open_offers().await?.into_iter().filter(|offer| !lost.contains(&offer.number));
-        Ok(intact.filter_map(|offer| Some(offer.kept?.file)).collect())
+        Ok(intact.filter_map(|offer| Some(offer.blob?.file)).collect())
     }
 }

@@ -152,7 +152,7 @@ impl SimNodes {
     async fn write_or_forward(self: &Arc<Self>, node: usize, write: Write) -> Option<KvResponse> {
         let host = PausableHost { nodes: self.clone(), node, ledger: self.world.ledger(node)? };
         let applied = forward_to_leader::write(&host, write_command(write.id, write.operations)).await.ok()?;
-        Some(write_response(&applied.answer))
+        Some(write_response(&applied.result))
     }
 
     /// Carries a write that the follower has handed to its kernel, and can no longer take back.

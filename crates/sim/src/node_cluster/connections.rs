@@ -37,7 +37,7 @@ impl SimCluster {
                 membership: core.peers.membership(),
                 // These two fields serve to detect stale copies of disks, which the simulator does not have.
                 confirmed: &AckedLogPositions::default(),
-                old_copy: None,
+                stale_data: None,
             };
             admission.check_handshake(&handshake, sender.node)
         };

@@ -104,15 +104,16 @@ impl SimCluster {
                     ValidatedMembershipChange::Admit {
                         change,
                         node,
-                        place: addresses_of(index),
+                        addresses: addresses_of(index),
                         wait: CATCH_UP_TIMEOUT,
                     }
                 }
                 SlotChange::Remove => ValidatedMembershipChange::Remove { node },
             };
-            // A real leader connects to the new node's addresses (its `place`) to ask for its identity and log.
-            let identify =
-                |_, place| async move { Ok(HandshakeNodeStatus { member, place, last_log: world.last_log(index) }) };
+            // A real leader connects to the new node's addresses to ask for its identity and log.
+            let identify = |_, addresses| async move {
+                Ok(HandshakeNodeStatus { member, addresses, last_log: world.last_log(index) })
+            };
             match changes::execute(&group, &membership, request, identify, || world.wall_time()).await {
                 Err(ChangeError::LeaderIsLeaving) => {
                     self.step(leader, ElectionInput::GiveUpLead { until: now() + ABSTAIN_WINDOW });

@@ -176,7 +176,7 @@ impl SimWorld {
         }
         // Skip members whose disks were lost and not replaced, which Raft cannot repair.
         let has_its_disk = |member: &MemberId| self.member(index_of(member.node)) == *member;
-        let members = membership.places.keys().copied().filter(has_its_disk);
+        let members = membership.addresses.keys().copied().filter(has_its_disk);
         let states: Vec<_> = members.map(|member| self.state_of(member)).collect();
         if states.windows(2).any(|pair| pair[0] != pair[1]) {
             return Err(no_progress("the replicas differ"));

@@ -32,7 +32,7 @@ pub struct SimLedger {
 impl SimLedger {
     /// Commits a write, forwarding it to the leader if necessary.
     pub fn write(&self, write: LedgerWriteCommand) -> BoxFuture<'_, Result<LedgerCommandResult, ProposeError>> {
-        Box::pin(async move { Ok(forward_to_leader::write(self, write).await?.answer) })
+        Box::pin(async move { Ok(forward_to_leader::write(self, write).await?.result) })
     }
 
     /// Waits until this node has applied everything that was committed before the call. Returns the number of entries
@@ -49,7 +49,7 @@ impl SimLedger {
             // Only the default limits of the queue are needed from the configuration.
             let unused_directory = "";
             let config = RaftConfig::new(self.group.me(), unused_directory);
-            ProposalQueue::start(self.group.clone(), self.world.clone(), config.waiting_writes, config.answers_bytes)
+            ProposalQueue::start(self.group.clone(), self.world.clone(), config.waiting_writes, config.dedup_bytes)
         })
     }
 }

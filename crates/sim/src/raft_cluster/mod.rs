@@ -449,7 +449,7 @@ pub fn test_command(number: u64) -> RaftCommand {
         votes: Vec::new(),
         voters: 3,
         took_micros: number,
-        handed_over_to: None,
+        transferred_to: None,
     })
 }
 

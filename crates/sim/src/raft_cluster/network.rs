@@ -216,7 +216,7 @@ impl SimWorld {
         let connect_time = CONNECT_TIME + self.round_trip_delay(from, to);
         if !self.is_host_reachable(from, to) || connect_time > timeout {
             SimRuntime::sleep(timeout).await;
-            return PortProbeOutcome::NoAnswer;
+            return PortProbeOutcome::NoResponse;
         }
         SimRuntime::sleep(connect_time).await;
         if self.running_group(to).is_some() { PortProbeOutcome::Connected } else { PortProbeOutcome::Refused }

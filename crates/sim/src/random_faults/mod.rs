@@ -158,7 +158,7 @@ fn run_plan(seed: u64, mut rng: SmallRng, plan: Plan, level: TraceLevel) -> RunO
 /// Returns an observer that records the nodes' transfers and campaigns, and traces their effects.
 fn observe_effects(level: TraceLevel, trace: Arc<Trace>, transfers: Transfers, campaigns: Campaigns) -> EffectObserver {
     Arc::new(move |_, index, effect| {
-        if let NodeCoreEffect::Election(ElectionEffect::HandOver { to, .. }) = effect {
+        if let NodeCoreEffect::Election(ElectionEffect::Transfer { to, .. }) = effect {
             transfers.lock().unwrap().push((index, index_of(to.node)));
         }
         if let NodeCoreEffect::Election(ElectionEffect::Campaign { .. }) = effect {

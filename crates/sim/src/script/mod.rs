@@ -69,8 +69,8 @@ impl ScriptedNodes {
             }
             ["strategy", name] => cluster.configure(|settings| settings.strategy = parse_strategy(name)),
             ["hold", hold, "cooldown", cooldown] => cluster.configure(|settings| {
-                settings.hand_over_hold = parse_duration(hold);
-                settings.hand_over_cool_down = parse_duration(cooldown);
+                settings.transfer_hold = parse_duration(hold);
+                settings.transfer_cooldown = parse_duration(cooldown);
             }),
 
             // Processes and membership.
@@ -108,7 +108,9 @@ impl ScriptedNodes {
             // Raft and its disk.
             ["upgrade", node] => {
                 if let Some((group, _)) = world.running_group(parse_node(node)) {
-                    SimRuntime::spawn(async move { group.propose(RaftCommand::Level(ClusterVersion::NEWEST)).await });
+                    SimRuntime::spawn(
+                        async move { group.propose(RaftCommand::SetVersion(ClusterVersion::NEWEST)).await },
+                    );
                 }
             }
             ["write", node] => {

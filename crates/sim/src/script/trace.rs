@@ -184,7 +184,7 @@ fn endpoint(index: usize) -> Endpoint<'static> {
 pub fn describe_election(result: &ElectionResult) -> String {
     let voters: Vec<_> = result.votes.iter().map(|node| format!("n{node}")).collect();
     let votes = if voters.is_empty() { "none".to_owned() } else { voters.join(" ") };
-    let successor = result.handed_over_to.map(|node| format!(", then transferred to n{node}")).unwrap_or_default();
+    let successor = result.transferred_to.map(|node| format!(", then transferred to n{node}")).unwrap_or_default();
     let winner = describe_leadership(result.coordinator);
     let ranking = describe_ranking(&result.standings);
     format!("{winner}: {}; {ranking}, votes {votes}{successor}", result.cause)
@@ -280,10 +280,10 @@ fn describe_effect(effect: &NodeCoreEffect) -> Option<String> {
         Election(ElectionEffect::CampaignRefused { why, .. }) => format!("cannot campaign: {why}"),
         Election(ElectionEffect::Decided(result)) => format!("reports {}", describe_election(result)),
         Election(ElectionEffect::CoordinatorConfirmed(leader)) => format!("accepts {}", describe_leadership(*leader)),
-        Election(ElectionEffect::HandOver { to, cause, .. }) => {
+        Election(ElectionEffect::Transfer { to, cause, .. }) => {
             format!("transfers leadership to n{}: {cause}", to.node)
         }
-        Election(ElectionEffect::HandOverRefused { why, .. }) => format!("cannot transfer leadership: {why}"),
+        Election(ElectionEffect::TransferRefused { why, .. }) => format!("cannot transfer leadership: {why}"),
         Election(ElectionEffect::NativeElections(toggle)) => format!("turns Raft's own elections {toggle:?}"),
         Election(ElectionEffect::FallSilent) => "mutes itself".to_owned(),
         Election(ElectionEffect::SpeakAgain) => "unmutes itself".to_owned(),

@@ -77,7 +77,7 @@ impl TransferFixture {
                 id: UserId(blob.hash.0),
                 until: UnixMillis(unix_millis() + 86_400_000),
                 list: *blob,
-                pictures: vec![ShareLinkImage { file: *blob, header: self.image_header.clone() }],
+                images: vec![ShareLinkImage { file: *blob, header: self.image_header.clone() }],
                 views: 1,
                 note: String::new(),
             };

@@ -81,7 +81,7 @@ mod tests {
             votes: Vec::new(),
             voters: 3,
             took_micros: 0,
-            handed_over_to: None,
+            transferred_to: None,
         })
     }
 

@@ -162,7 +162,7 @@ impl FrameBuilder {
         }
 
         self.update_election(&overview, events).await;
-        if overview.nodes.iter().any(|row| row.answers) {
+        if overview.nodes.iter().any(|row| row.is_reachable) {
             self.state.last_contact = Some(unix_ms);
         }
 
@@ -180,7 +180,7 @@ impl FrameBuilder {
             last: self.state.last_coordinator,
             election: self.state.election.clone(),
             figures: Some(metrics),
-            refusal: self.cluster.non_retryable_error().map(|error| error.to_string()),
+            rejection: self.cluster.non_retryable_error().map(|error| error.to_string()),
             problems: warning_sentences(&overview),
         };
         let mut frame = DashboardFrame::from_observation(observation);
@@ -219,7 +219,7 @@ impl FrameBuilder {
 impl DashboardPollState {
     /// Records which nodes responded, and returns those that have become unreachable since the last poll.
     fn update_reachable(&mut self, overview: &ClusterOverview) -> Vec<NodeId> {
-        let reachable = overview.nodes.iter().filter(|row| row.answers).filter_map(|row| row.node).collect();
+        let reachable = overview.nodes.iter().filter(|row| row.is_reachable).filter_map(|row| row.node).collect();
         let newly_unreachable = self.reachable.difference(&reachable).copied().collect();
         self.reachable = reachable;
         newly_unreachable

@@ -259,7 +259,7 @@ impl ReplayedCluster {
             last: self.coordinator,
             election: self.election.clone(),
             figures: sample.map(RecordedTimelineSample::metrics),
-            refusal: None,
+            rejection: None,
             problems: Vec::new(),
         }
     }
@@ -283,7 +283,7 @@ impl ReplayedNodeState {
             NodeEventKind::LinkFaults { faults } => self.faults.clone_from(faults),
             NodeEventKind::Elected(_) => self.claims_leadership = true,
             NodeEventKind::CoordinatorKnown { coordinator } => self.claims_leadership = coordinator.node == event.node,
-            NodeEventKind::HandedOver { .. } => self.claims_leadership = false,
+            NodeEventKind::Transferred { .. } => self.claims_leadership = false,
             _ => {}
         }
     }
@@ -350,7 +350,7 @@ mod tests {
             votes: Vec::new(),
             voters: 3,
             took_micros: 1000,
-            handed_over_to: None,
+            transferred_to: None,
         })
     }
 

@@ -64,7 +64,7 @@ pub(crate) struct ClusterObservation {
     /// Throughput and latency metrics.
     pub figures: Option<LiveMetrics>,
     /// The error from a node that rejects this client's requests.
-    pub refusal: Option<String>,
+    pub rejection: Option<String>,
     /// Node health warnings, plus one message for each node that has no coordinator while others do.
     pub problems: Vec<String>,
 }
@@ -285,8 +285,8 @@ impl<'a> QuorumAnalysis<'a> {
             }
         }
         if self.all_unreachable() {
-            if let Some(refusal) = &self.observation.refusal {
-                sentences.push(refusal.clone());
+            if let Some(rejection) = &self.observation.rejection {
+                sentences.push(rejection.clone());
             }
             if self.leader.is_none()
                 && let Some(ElectedCoordinator { node, term }) = self.last_coordinator()

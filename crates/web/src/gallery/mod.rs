@@ -212,7 +212,7 @@ struct GalleryInboxResponse {
 async fn list_inbox(gallery: Data<GalleryAppState>) -> JsonResult<GalleryInboxResponse> {
     let session = &gallery.session;
     let mut items = session.inbox().await.map_err(api_error)?;
-    items.retain(|item| item.letter.state == InboxItemState::Open);
+    items.retain(|item| item.item.state == InboxItemState::Open);
     Ok(Json(GalleryInboxResponse {
         user: session.identity.user(),
         name: session.identity.name().to_owned(),
@@ -227,7 +227,7 @@ async fn respond(gallery: Data<GalleryAppState>, Json(request): Json<InboxReques
     let InboxRequest::Approve { number, views } = request else {
         return session.send_inbox_request(&request).await.map(Json).map_err(api_error);
     };
-    let item = session.inbox_item(number).await.map_err(api_error)?.letter;
+    let item = session.inbox_item(number).await.map_err(api_error)?.item;
     let mut photos = Photos::open(session, &gallery.limits).await.map_err(api_error)?;
     let restores = false;
     let result = photos.approve(&item, views, restores).await;

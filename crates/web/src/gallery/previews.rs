@@ -36,13 +36,12 @@ pub async fn offer_preview(
     Query(OfferPreviewUrlQuery { offer: offer_number }): Query<OfferPreviewUrlQuery>,
 ) -> JsonResult<PreviewMetadata> {
     let session = &gallery.session;
-    // The protocol calls an inbox item a `letter`, and its kind the `matter`.
-    let item = session.inbox_item(offer_number).await.map_err(api_error)?.letter;
-    let InboxItemKind::Offer { bytes: file_size, .. } = &item.matter else {
+    let item = session.inbox_item(offer_number).await.map_err(api_error)?.item;
+    let InboxItemKind::Offer { bytes: file_size, .. } = &item.kind else {
         return Ok(Json(PreviewMetadata::default()));
     };
     // The preview comes from the copy that the cluster stores, which not every offer has.
-    let Some(stored_copy) = &item.kept else {
+    let Some(stored_copy) = &item.blob else {
         return Ok(Json(PreviewMetadata::default()));
     };
     let metadata =

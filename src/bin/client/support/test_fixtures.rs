@@ -25,21 +25,21 @@ pub fn user(name: &str) -> User {
 
 /// Returns item 7, which Alice has sent to Bob about cat.jpg.
 pub fn inbox_item(kind: InboxItemKind, state: InboxItemState) -> DecryptedInboxItem {
-    let letter = InboxItem {
+    let item = InboxItem {
         number: 7,
         from: user("alice"),
         to: Some(user("bob")),
         image: ImageId([1; 32]),
         at: UnixMillis(100_000_000),
         until: UnixMillis(900_000_000),
-        matter: kind,
+        kind,
         state,
         name: String::new(),
         left: Some(4),
         presence: None,
-        kept: None,
+        blob: None,
     };
-    DecryptedInboxItem { letter, picture: Some("cat.jpg".to_owned()) }
+    DecryptedInboxItem { item, image_name: Some("cat.jpg".to_owned()) }
 }
 
 /// `coordinator` is the term and the node ID.

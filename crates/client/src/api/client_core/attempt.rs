@@ -89,13 +89,13 @@ pub(super) struct Assessment {
     pub status: Status,
     pub remaining: Remaining,
     pub recheck_at: Option<MonotonicTime>,
-    queue: QueuePlace,
+    queue: QueuePosition,
 }
 
 impl Assessment {
     /// The assessment of an attempt about which nothing is known yet.
     pub fn new(sent_at: MonotonicTime) -> Assessment {
-        let queue = QueuePlace { place: 0, advanced_at: sent_at };
+        let queue = QueuePosition { position: 0, advanced_at: sent_at };
         Assessment { status: Status::Moving, remaining: Remaining::Little, recheck_at: None, queue }
     }
 
@@ -107,9 +107,9 @@ impl Assessment {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct QueuePlace {
-    /// A job on a worker has place 0.
-    place: u32,
+struct QueuePosition {
+    /// A job on a worker has position 0.
+    position: u32,
     /// When the job last moved up in the queue.
     advanced_at: MonotonicTime,
 }
@@ -170,11 +170,11 @@ impl ClientCore {
     }
 
     fn assess_job(&self, now: MonotonicTime, attempt: &OpenAttempt, transfer: &Transfer, size: JobSize) -> Assessment {
-        let (place, completion_seconds) = self.nodes.queue_place(now, attempt.node, attempt.id, size);
+        let (position, completion_seconds) = self.nodes.queue_position(now, attempt.node, attempt.id, size);
         let previous = attempt.assessment.queue;
-        let has_advanced = place < previous.place;
+        let has_advanced = position < previous.position;
         let advanced_at = if has_advanced { now } else { previous.advanced_at };
-        let queue = QueuePlace { place, advanced_at };
+        let queue = QueuePosition { position, advanced_at };
 
         // Lateness is how long the node has left a request for its load unanswered. It grows without any event that
         // would wake the call, so the call polls.

@@ -165,9 +165,9 @@ impl NodeTable {
         candidate
     }
 
-    /// Returns a job's place in the node's queue, and the seconds until a worker has finished it. Both are zero if the
+    /// Returns a job's position in the node's queue, and the seconds until a worker has finished it. Both are zero if the
     /// job already has a worker.
-    pub fn queue_place(&self, now: MonotonicTime, index: NodeIndex, attempt_id: u64, job: JobSize) -> (u32, f64) {
+    pub fn queue_position(&self, now: MonotonicTime, index: NodeIndex, attempt_id: u64, job: JobSize) -> (u32, f64) {
         let node = &self[index];
         let other_clients = node.report.others;
 
@@ -190,9 +190,9 @@ impl NodeTable {
         candidate.link = LinkEstimate::default();
 
         let jobs_including_this = jobs_ahead.saturating_add(1);
-        let place = jobs_including_this.saturating_sub(candidate.workers);
-        let completion = if place == 0 { 0.0 } else { self.model().predict(&candidate, job).completion };
-        (place, completion)
+        let position = jobs_including_this.saturating_sub(candidate.workers);
+        let completion = if position == 0 { 0.0 } else { self.model().predict(&candidate, job).completion };
+        (position, completion)
     }
 
     /// Returns the least recently used node that is due for a trial.

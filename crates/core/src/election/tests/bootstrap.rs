@@ -134,11 +134,13 @@ fn e0_empty_non_member_is_excluded() {
 fn e0_node_with_stale_data_is_excluded() {
     let mut election = follower(2, 0);
     let reason = "an older copy".to_owned();
-    let effects = election.step(ms(1), ElectionInput::OldCopy { why: reason.clone() });
+    let effects = election.step(ms(1), ElectionInput::StaleData { why: reason.clone() });
     assert!(effects.contains(&ElectionEffect::Alarm(reason.clone())), "{effects:?}");
     assert!(election.is_excluded());
     assert!(
-        !election.step(ms(2), ElectionInput::OldCopy { why: reason.clone() }).contains(&ElectionEffect::Alarm(reason))
+        !election
+            .step(ms(2), ElectionInput::StaleData { why: reason.clone() })
+            .contains(&ElectionEffect::Alarm(reason))
     );
     assert_eq!(
         election.step(ms(3), received(3, query(round(3, 1), Some(leadership(1, 1)), ElectionCause::Silence))),

@@ -35,7 +35,7 @@ fn e2_nominee_announces_once_after_raft_confirmation() {
         votes: vec![node(2), node(3)],
         voters: 3,
         took_micros: 6000,
-        handed_over_to: None,
+        transferred_to: None,
     };
     let announcement = ElectionMessage::Coordinator { leadership: leadership(2, 2), result: result.clone() };
     assert_eq!(
@@ -78,7 +78,7 @@ fn e2_no_announcement_when_a_later_leadership_is_known() {
         votes: vec![],
         voters: 3,
         took_micros: 0,
-        handed_over_to: None,
+        transferred_to: None,
     };
     let message = ElectionMessage::Coordinator { leadership: leadership(3, 3), result };
     assert_eq!(election.step(ms(14), received(3, message)), [ElectionEffect::CoordinatorConfirmed(leadership(3, 3))]);

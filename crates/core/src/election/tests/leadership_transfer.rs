@@ -9,7 +9,7 @@ fn winner() -> Election {
     election.step(ms(13), received(3, response(round(2, 1), lagging, None)));
     let effects = election.step(ms(16), ElectionInput::Raft(leader_view(log(1, 9))));
     assert_eq!(effects.len(), 3, "two announcements, one confirmation, no result yet: {effects:?}");
-    assert_eq!(election.phase(), ElectionPhase::HandingOver);
+    assert_eq!(election.phase(), ElectionPhase::Transferring);
     assert_eq!(election.step(ms(16), heartbeat(3, leadership(2, 2))), [], "this heartbeat gives the winner a quorum");
     election
 }
@@ -22,7 +22,7 @@ fn leader_view(matched: LogPosition) -> RaftView {
 /// Returns the transfer target recorded in the election result, if a result was emitted.
 fn reported_successor(effects: &[ElectionEffect]) -> Option<Option<NodeId>> {
     effects.iter().find_map(|effect| match effect {
-        ElectionEffect::Decided(result) => Some(result.handed_over_to),
+        ElectionEffect::Decided(result) => Some(result.transferred_to),
         _ => None,
     })
 }
@@ -33,7 +33,7 @@ fn e7_successor_records_transfer() {
     let mut election = follower(3, 0);
     let effects = election.step(ms(20), ElectionInput::Raft(view(2, Some(3))));
     let Some(ElectionEffect::Decided(result)) = effects.get(2) else { panic!("{effects:?}") };
-    assert_eq!((result.cause, result.vacancy), (ElectionCause::HandOver, Some(leadership(1, 1))));
+    assert_eq!((result.cause, result.vacancy), (ElectionCause::Transfer, Some(leadership(1, 1))));
     assert_eq!(result.caller, Some(node(1)), "the old coordinator is recorded as the initiator");
 }
 
@@ -64,7 +64,7 @@ fn e1_failed_transfer_triggers_new_election() {
         ElectionEffect::Alarm("leadership transfer to node 3 timed out; starting a new election".into())
     );
     assert_eq!(reported_successor(&effects), Some(None));
-    let query_to = |to| send(to, query(round(2, 2), vacancy, ElectionCause::HandOver));
+    let query_to = |to| send(to, query(round(2, 2), vacancy, ElectionCause::Transfer));
     assert_eq!(effects[2..], [query_to(1), query_to(3)]);
     let load_response = response(round(2, 2), standing(1, 10, GONE), vacancy);
     election.step(ms(420), received(1, load_response));
@@ -82,7 +82,7 @@ fn e1_coordinator_replacing_itself_is_not_probed() {
     let mut election = follower(3, 0);
     let id = round(1, 5);
     assert_eq!(
-        election.step(ms(10), received(1, query(id, Some(leadership(1, 1)), ElectionCause::HandOver))),
+        election.step(ms(10), received(1, query(id, Some(leadership(1, 1)), ElectionCause::Transfer))),
         [send(1, response(id, standing(3, 0, GONE), Some(leadership(1, 1))))]
     );
 }
@@ -92,12 +92,12 @@ fn e1_coordinator_replacing_itself_is_not_probed() {
 fn e1_nominee_of_stuck_coordinator_retries_campaign() {
     let mut election = follower(3, 0);
     let id = round(1, 5);
-    election.step(ms(10), received(1, query(id, Some(leadership(1, 1)), ElectionCause::HandOver)));
+    election.step(ms(10), received(1, query(id, Some(leadership(1, 1)), ElectionCause::Transfer)));
     let stuck = CandidateStatus { finding: ProbeVerdict::RaftSilent, ..standing(1, 50, ProbeVerdict::RaftSilent) };
     let message = ElectionMessage::Election {
         round: id,
         vacancy: Some(leadership(1, 1)),
-        cause: ElectionCause::HandOver,
+        cause: ElectionCause::Transfer,
         standings: vec![standing(3, 0, GONE), stuck],
         campaign: CampaignKind::PreVote,
     };
@@ -145,9 +145,9 @@ fn e1_no_transfer_for_equal_load() {
 fn e1_winner_stays_leader_after_rejected_transfer() {
     let mut election = winner();
     election.step(ms(18), ElectionInput::Raft(leader_view(log(2, 11))));
-    let rejection = || ElectionInput::HandOverRefused { term: Term(2), why: "not ready".into() };
+    let rejection = || ElectionInput::TransferRefused { term: Term(2), why: "not ready".into() };
     let effects = election.step(ms(19), rejection());
-    assert_eq!(effects[0], ElectionEffect::HandOverRefused { to: node(3), term: Term(2), why: "not ready".into() });
+    assert_eq!(effects[0], ElectionEffect::TransferRefused { to: node(3), term: Term(2), why: "not ready".into() });
     assert_eq!(reported_successor(&effects), Some(None));
     assert_eq!(election.step(ms(20), rejection()), [], "a duplicate rejection is not reported");
     assert_eq!(election.step(ms(1000), ElectionInput::Tick), [], "no round is started");
@@ -158,7 +158,7 @@ fn e1_winner_stays_leader_after_rejected_transfer() {
 fn e7_successor_reports_the_cause_and_the_time_since_the_notice() {
     let mut election = follower(3, 40);
     election.step(ms(5), heartbeat(2, leadership(1, 1)));
-    let notice = ElectionMessage::HandingOver { leadership: leadership(1, 1), cause: ElectionCause::Preferred };
+    let notice = ElectionMessage::Transferring { leadership: leadership(1, 1), cause: ElectionCause::Preferred };
     election.step(ms(13), received(1, notice));
     let effects = election.step(ms(20), ElectionInput::Raft(view(2, Some(3))));
     let Some(ElectionEffect::Decided(result)) = effects.get(2) else { panic!("{effects:?}") };

@@ -76,7 +76,7 @@ impl Cluster {
             let heartbeats: Vec<ElectionInput> = peers.map(|peer| heartbeat_from(peer, self)).collect();
             for input in [local_load(loads[usize::from(node_id) - 1])].into_iter().chain(heartbeats) {
                 for effect in self.nodes[usize::from(node_id) - 1].step(ms(now), input) {
-                    if let ElectionEffect::HandOver { to, .. } = effect {
+                    if let ElectionEffect::Transfer { to, .. } = effect {
                         self.transfers.push((now, to.node));
                         self.elect(now, to.node.0);
                     }

@@ -60,7 +60,7 @@ pub fn settings(node_id: u16) -> ElectionSettings {
         round_timeout: Duration::from_millis(60),
         nominee_timeout: Duration::from_millis(150),
         lease: Duration::from_millis(300),
-        hand_over: Duration::from_millis(400),
+        transfer_timeout: Duration::from_millis(400),
         back_off: Duration::from_millis(40),
         jitter: Duration::ZERO,
         dead_man: Duration::from_secs(5),

@@ -98,7 +98,7 @@ fn e6_raft_strategy_starts_no_rounds() {
         votes: vec![],
         voters: 3,
         took_micros: 300_000,
-        handed_over_to: None,
+        transferred_to: None,
     };
     assert_eq!(effects[2..], [ElectionEffect::Decided(result), ElectionEffect::CoordinatorConfirmed(leadership(2, 2))]);
 }

@@ -46,7 +46,7 @@ fn record(standings: &[CandidateStatus], prefer: &[NodeId], winner: NodeId) -> E
         votes: Vec::new(),
         voters: VOTERS.into(),
         took_micros: 0,
-        handed_over_to: None,
+        transferred_to: None,
     }
 }
 

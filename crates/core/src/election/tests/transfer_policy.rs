@@ -44,8 +44,8 @@ fn run_until_effects(
 
 /// The effects that node 1 emits to start a leadership transfer.
 fn transfer_effects(to: u16, cause: ElectionCause) -> Vec<ElectionEffect> {
-    let message = ElectionMessage::HandingOver { leadership: leadership(2, 1), cause };
-    vec![send(to, message), ElectionEffect::HandOver { to: member(to), term: Term(2), cause, with_entries: true }]
+    let message = ElectionMessage::Transferring { leadership: leadership(2, 1), cause };
+    vec![send(to, message), ElectionEffect::Transfer { to: member(to), term: Term(2), cause, with_entries: true }]
 }
 
 /// E4: leadership moves to the least-loaded node once it has been much less loaded for the hold time (30 s) and the
@@ -67,7 +67,7 @@ fn e4_transfers_to_least_loaded_node_after_hold_and_cooldown() {
         effects,
         [
             ElectionEffect::CoordinatorConfirmed(leadership(3, 3)),
-            ElectionEffect::HandedOver { from, to: node(3), cause: ElectionCause::LessLoaded, took }
+            ElectionEffect::Transferred { from, to: node(3), cause: ElectionCause::LessLoaded, took }
         ]
     );
 }
@@ -76,7 +76,7 @@ fn e4_transfers_to_least_loaded_node_after_hold_and_cooldown() {
 #[test]
 fn e7_successor_records_transfer_source_and_cause() {
     let mut election = follower(3, 0);
-    let message = ElectionMessage::HandingOver { leadership: leadership(1, 1), cause: ElectionCause::PlannedStop };
+    let message = ElectionMessage::Transferring { leadership: leadership(1, 1), cause: ElectionCause::PlannedStop };
     assert_eq!(election.step(ms(10), received(2, message.clone())), [], "a notice from a non-coordinator is ignored");
     assert_eq!(election.step(ms(10), received(1, message)), []);
     let effects = election.step(ms(14), ElectionInput::Raft(view(2, Some(3))));
@@ -162,7 +162,7 @@ fn e4_raft_strategy_has_no_voluntary_transfer() {
 fn e4_rejected_transfer_starts_cooldown() {
     let mut election = coordinator();
     let (transfer_ms, _) = run_until_effects(&mut election, 0, 100 * SECOND, [300, 50]).unwrap();
-    election.step(ms(transfer_ms + 1), ElectionInput::HandOverRefused { term: Term(2), why: "no".into() });
+    election.step(ms(transfer_ms + 1), ElectionInput::TransferRefused { term: Term(2), why: "no".into() });
     let (retry_ms, _) =
         run_until_effects(&mut election, transfer_ms + 100, transfer_ms + 100 * SECOND, [300, 50]).unwrap();
     assert_eq!(retry_ms, transfer_ms + 60 * SECOND + 100);
@@ -220,7 +220,7 @@ fn e4_stopping_coordinator_transfers_immediately() {
     election.step(ms(5), peer_report(3, 900, NodeState::Active));
     assert_eq!(election.step(ms(6), stopping()), transfer_effects(3, ElectionCause::PlannedStop));
     // Node 3 is not ready, so after the backoff node 2 is tried even though it is Recovering.
-    election.step(ms(7), ElectionInput::HandOverRefused { term: Term(2), why: "no".into() });
+    election.step(ms(7), ElectionInput::TransferRefused { term: Term(2), why: "no".into() });
     assert_eq!(election.step(ms(46), ElectionInput::Tick), []);
     assert_eq!(election.step(ms(47), ElectionInput::Tick), transfer_effects(2, ElectionCause::PlannedStop));
 }
@@ -324,12 +324,12 @@ fn e4_replication_stall_triggers_transfer() {
     election.step(ms(5), peer_report(2, 900, NodeState::Active));
     let entries = |milliseconds| ElectionInput::Entries { unconfirmed: Duration::from_millis(milliseconds) };
     assert_eq!(election.step(ms(1000), entries(1999)), []);
-    let [notice, ElectionEffect::HandOver { with_entries: false, to, .. }] =
+    let [notice, ElectionEffect::Transfer { with_entries: false, to, .. }] =
         &election.step(ms(1001), entries(2000))[..]
     else {
         panic!("expected a leadership transfer")
     };
-    assert_eq!((notice, *to), (&transfer_effects(2, ElectionCause::HandOver)[0], member(2)));
+    assert_eq!((notice, *to), (&transfer_effects(2, ElectionCause::Transfer)[0], member(2)));
 }
 
 /// E4: a coordinator that is being removed transfers leadership immediately, unless the step-down request has expired.
@@ -398,7 +398,7 @@ fn e4_stalled_coordinator_keeps_trying_during_a_long_partition() {
     let mut attempt_minutes = Vec::new();
     for now in (0..45 * 60 * SECOND).step_by(2_000) {
         election.step(ms(now), ElectionInput::Disk { waits: Duration::from_millis(600) });
-        if election.phase() == ElectionPhase::HandingOver {
+        if election.phase() == ElectionPhase::Transferring {
             attempt_minutes.push(now / (60 * SECOND));
             election.step(ms(now + SECOND), ElectionInput::Disk { waits: Duration::ZERO });
             term += 1;
@@ -424,11 +424,12 @@ fn e4_slow_sync_is_forgotten_in_an_idle_cluster() {
 /// accepts writes, so the coordinator stops asking to be replaced.
 #[test]
 fn e4_rejection_after_the_timeout_ends_the_rounds() {
-    let mut election = coordinator_with(ElectionSettings { hand_over: Duration::from_millis(300), ..settings(1) });
+    let mut election =
+        coordinator_with(ElectionSettings { transfer_timeout: Duration::from_millis(300), ..settings(1) });
     let (start, _) = run_until_effects(&mut election, 0, 100 * SECOND, [300, 50]).unwrap();
     election.step(ms(start + 300), ElectionInput::Tick);
     assert_eq!(election.phase(), ElectionPhase::Calling);
-    election.step(ms(start + 600), ElectionInput::HandOverRefused { term: Term(2), why: "timed out".into() });
+    election.step(ms(start + 600), ElectionInput::TransferRefused { term: Term(2), why: "timed out".into() });
     election.step(ms(start + SECOND), ElectionInput::Tick);
     assert_eq!(run_until_effects(&mut election, start + SECOND, start + 3 * SECOND, [300, 50]), None);
 }

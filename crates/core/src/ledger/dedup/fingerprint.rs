@@ -2,8 +2,6 @@
 //!
 //! The numbers passed to [`hash_fields`] are arbitrary tags that distinguish the kinds of command. Fingerprints are
 //! replicated state, so a tag must never change.
-//!
-//! In protocol names, a *letter* is an inbox item, and a *link* is a share link.
 
 use image_cloud_protocol::inbox::InboxAction;
 use image_cloud_protocol::ledger::{KvOperation, KvPrecondition, LedgerRequest};
@@ -36,8 +34,8 @@ pub(in crate::ledger) fn fingerprint(request: &LedgerRequest) -> RequestFingerpr
             UserAccountCommand::Expel { user } => hash(14, &[&user.0]),
             UserAccountCommand::Reset { user, .. } => hash(15, &[&user.0]),
         },
-        LedgerRequest::Letter(command) => match &command.action {
-            InboxAction::Write(item) | InboxAction::OfferKept { letter: item, .. } => {
+        LedgerRequest::Inbox(command) => match &command.action {
+            InboxAction::Write(item) | InboxAction::OfferBlob { item, .. } => {
                 hash(20, &[&item.to.0, &item.image.0]);
             }
             InboxAction::Approve { number, .. } => hash(21, &[&number.to_be_bytes()]),

@@ -122,7 +122,7 @@ enum CachedCommandOutcome {
     Image(Box<ImageRightsOutcome>),
     /// A user command or an upload reservation. Cached from cluster version 10.
     User,
-    /// An inbox or share link command, whose output the protocol calls `Letter`. Cached from cluster version 10.
+    /// An inbox or share link command. Cached from cluster version 10.
     Inbox(Box<InboxOutcome>),
 }
 
@@ -252,7 +252,7 @@ impl CachedWriteResult {
             Ok(LedgerCommandOutput::Kv(results)) => CachedCommandOutcome::Several(Arc::new(results.clone())),
             Ok(LedgerCommandOutput::Image(output)) => CachedCommandOutcome::Image(Box::new(*output)),
             Ok(LedgerCommandOutput::User) => CachedCommandOutcome::User,
-            Ok(LedgerCommandOutput::Letter(output)) => CachedCommandOutcome::Inbox(Box::new(*output)),
+            Ok(LedgerCommandOutput::Inbox(output)) => CachedCommandOutcome::Inbox(Box::new(*output)),
             Err(error) => CachedCommandOutcome::Refused(Box::new(*error)),
         };
         CachedWriteResult { content: fingerprint, commit: result.commit, revision: result.revision, outcome }
@@ -265,7 +265,7 @@ impl CachedWriteResult {
             CachedCommandOutcome::Refused(error) => Err(**error),
             CachedCommandOutcome::Image(output) => Ok(LedgerCommandOutput::Image(**output)),
             CachedCommandOutcome::User => Ok(LedgerCommandOutput::User),
-            CachedCommandOutcome::Inbox(output) => Ok(LedgerCommandOutput::Letter(**output)),
+            CachedCommandOutcome::Inbox(output) => Ok(LedgerCommandOutput::Inbox(**output)),
         };
         LedgerCommandResult { commit: self.commit, revision: self.revision, outcome }
     }

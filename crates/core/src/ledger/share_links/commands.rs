@@ -3,7 +3,7 @@
 //! A link holds views like a user, with the link's ID as its user ID. Links share their numbers, states and errors with
 //! inbox items, which the protocol calls letters.
 //!
-//! `Make` creates a link or adds images (`pictures`) to one. `Put`, from cluster version 9, can also remove images and
+//! `Make` creates a link or adds images to one. `Put`, from cluster version 9, can also remove images and
 //! change the expiry. A link references one *blob* (encrypted file) per image, and one for its `list` of images.
 //! A blob whose last use is explicitly removed is *withdrawn*: marked for prompt deletion.
 
@@ -37,7 +37,7 @@ impl Ledger {
     ) -> Result<AppliedCommandOutput, LedgerError> {
         let CommandCaller::User(link_id) = write.caller else { return Err(LedgerError::NoSuchLink) };
         let link = self.active_link(link_id).ok_or(LedgerError::NoSuchLink)?;
-        if !link.pictures.contains_key(&image) {
+        if !link.images.contains_key(&image) {
             return Err(LedgerError::NoSuchLink);
         }
 
@@ -77,13 +77,13 @@ impl Ledger {
         let node = command.node;
         let signed = command.signed.ok_or(LedgerError::UnknownCaller)?;
         if let ShareLinkAction::Make { link, .. } | ShareLinkAction::Put { link, .. } = &command.action {
-            let blobs = link.pictures.iter().map(|(blob, ..)| *blob).chain([link.list]);
+            let blobs = link.images.iter().map(|(blob, ..)| *blob).chain([link.list]);
             self.uploads.check_not_discarded(caller, blobs)?;
         }
 
         match &command.action {
-            ShareLinkAction::Make { link, most_bytes } => {
-                let context = LinkEditContext { commit, caller, request_id, node, signed, max_bytes: *most_bytes };
+            ShareLinkAction::Make { link, max_bytes } => {
+                let context = LinkEditContext { commit, caller, request_id, node, signed, max_bytes: *max_bytes };
                 let number = self.create_or_extend_link(&context, link)?;
                 Ok((number, InboxItemState::Open))
             }
@@ -117,7 +117,7 @@ impl Ledger {
         }
         let is_new_link = existing.is_none();
         if is_new_link && self.share_links.owned_by(caller).count() >= MAX_OPEN_LINKS {
-            return Err(LedgerError::TooManyLetters);
+            return Err(LedgerError::TooManyInboxItems);
         }
         // `Expired` is also the error for an expiry that is too far in the future.
         let exceeds_max_ttl = link.until.0 > now.0.saturating_add(MAX_LINK_TTL_MS);
@@ -129,9 +129,9 @@ impl Ledger {
             None => ShareLinkRecord::new(self.inbox.next_number(), caller, now, request_id, link),
             Some(existing) => existing.extended(request_id, link),
         };
-        if updated.pictures.len() > MAX_IMAGES_PER_LINK {
+        if updated.images.len() > MAX_IMAGES_PER_LINK {
             // `Make` uses the same error for too many images as for too many links.
-            return Err(LedgerError::TooManyLetters);
+            return Err(LedgerError::TooManyInboxItems);
         }
         self.check_added_blobs_fit(context, existing, &updated)?;
 
@@ -166,7 +166,7 @@ impl Ledger {
             }
         }
         if total_bytes > context.max_bytes {
-            return Err(LedgerError::TooMuchKept { most_bytes: context.max_bytes });
+            return Err(LedgerError::StorageQuotaExceeded { max_bytes: context.max_bytes });
         }
         Ok(())
     }
@@ -180,7 +180,7 @@ impl Ledger {
     ) -> Result<ImageTable, LedgerError> {
         let LinkEditContext { commit, caller, request_id, node, signed, .. } = *context;
         let mut images = self.images.clone();
-        for (_, image, terms) in &link.pictures {
+        for (_, image, terms) in &link.images {
             let action = ImageRightsAction::SetQuota { user: link.id, left: link.views };
             let command = ImageRightsCommand { image: *image, terms: Some(terms.clone()), node, signed, action };
             let image_context = self.image_context(commit, caller, request_id, &command);
@@ -197,7 +197,7 @@ impl Ledger {
             let was_assigned = number < self.inbox.next_number();
             let is_inbox_item = self.inbox.get_for_user(owner, number).is_some();
             let may_be_retry = was_assigned && !is_inbox_item;
-            return if may_be_retry { Ok(()) } else { Err(LedgerError::NoSuchLetter) };
+            return if may_be_retry { Ok(()) } else { Err(LedgerError::NoSuchInboxItem) };
         };
         let blobs: Vec<BlobRef> = match self.share_links.get(link_id) {
             Some(link) => link.blobs().collect(),

@@ -3,7 +3,7 @@
 //! An edit changes both the link table and the image table, where the link holds its views like a user. It is made on
 //! cheap copies of the two tables, which replace the originals only after every check has passed.
 //!
-//! An edit has two parts. `requested` holds the link's ID, its new settings, and the images to add (`pictures`).
+//! An edit has two parts. `requested` holds the link's ID, its new settings, and the images to add.
 //! `change` says what happens to the images that the link already has. The link's record is called `existing` before
 //! the edit, and `updated` after it.
 //!
@@ -66,11 +66,11 @@ impl Ledger {
         };
         let mut removed_blobs = Vec::new();
         for image in &change.removed {
-            if let Some(blob) = updated.pictures.remove(image) {
+            if let Some(blob) = updated.images.remove(image) {
                 removed_blobs.push(blob);
             }
         }
-        if updated.pictures.len() > MAX_IMAGES_PER_EDITABLE_LINK {
+        if updated.images.len() > MAX_IMAGES_PER_EDITABLE_LINK {
             return Err(LedgerError::TooManyLinkImages { max: MAX_IMAGES_PER_EDITABLE_LINK as u64 });
         }
         let images = self.image_table_after_edit(context, requested, change, &updated)?;
@@ -115,7 +115,7 @@ impl Ledger {
                 return Err(LedgerError::NoSuchLink);
             }
             if self.share_links.owned_by(owner).count() >= MAX_OPEN_LINKS {
-                return Err(LedgerError::TooManyLetters);
+                return Err(LedgerError::TooManyInboxItems);
             }
         }
         // `Expired` is also the error for an expiry that is too far in the future.
@@ -143,7 +143,7 @@ impl Ledger {
         let offer_bytes = self.inbox.offer_blobs().ref_counts().owner_bytes(owner);
         let uses_more_space = link_bytes > self.share_links.ref_counts().owner_bytes(owner);
         if uses_more_space && link_bytes.saturating_add(offer_bytes) > context.max_bytes {
-            return Err(LedgerError::TooMuchKept { most_bytes: context.max_bytes });
+            return Err(LedgerError::StorageQuotaExceeded { max_bytes: context.max_bytes });
         }
         Ok(links)
     }
@@ -163,12 +163,12 @@ impl Ledger {
         let mut images = self.images.clone();
 
         if let Some(existing) = existing {
-            for &image in existing.pictures.keys() {
+            for &image in existing.images.keys() {
                 // An image whose record has expired and been removed has no views to revoke or reset.
                 if !self.images.contains(image) {
                     continue;
                 }
-                let is_removed_from_link = !updated.pictures.contains_key(&image);
+                let is_removed_from_link = !updated.images.contains_key(&image);
                 if is_removed_from_link {
                     let revoke = ImageRightsAction::Revoke { user: requested.id };
                     let command = ImageRightsCommand { image, terms: None, node, signed, action: revoke };
@@ -183,8 +183,8 @@ impl Ledger {
         }
 
         // Grant views of the added images, except for those that the same edit removes.
-        for (_, image, terms) in &requested.pictures {
-            if updated.pictures.contains_key(image) {
+        for (_, image, terms) in &requested.images {
+            if updated.images.contains_key(image) {
                 let command =
                     ImageRightsCommand { image: *image, terms: Some(terms.clone()), node, signed, action: set_views };
                 images.apply(&self.image_context(commit, caller, request_id, &command), can_hold_rights)?;
@@ -218,7 +218,7 @@ impl Ledger {
         // An image's expiry counts as its own if it precedes both the link's old expiry and its new one.
         let earlier_link_expiry = previous_expiry.min(requested.until);
 
-        for &image in updated.pictures.keys() {
+        for &image in updated.images.keys() {
             let Some(record) = images.get(image) else { continue };
             let has_own_expiry = record.expires.is_some_and(|expires| expires < earlier_link_expiry);
             if self.version >= ClusterVersion::OWN_IMAGE_EXPIRY && has_own_expiry {

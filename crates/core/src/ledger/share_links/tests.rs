@@ -82,9 +82,9 @@ impl LinkHarness {
         let mut change = ShareLinkChange { previous_list: existing.map(|link| link.list.hash), ..Default::default() };
         let (owner, expires) = (KEYS.user(), Some(until));
         let terms = UnwrappedAccessTerms { owner, rights: BTreeMap::new(), expires, leases_returnable: false };
-        let pictures = added.map(|number| (blob(number), image(number), terms.clone())).collect();
+        let images = added.map(|number| (blob(number), image(number), terms.clone())).collect();
         let list = blob(u16::MAX - self.commit as u16);
-        let mut link = NewShareLink { id: LINK, until, list, pictures, views: 2, note: Vec::new() };
+        let mut link = NewShareLink { id: LINK, until, list, images, views: 2, note: Vec::new() };
         edit(&mut link, &mut change);
         self.submit(owner, ShareLinkAction::Put { link, change, max_bytes: self.max_bytes })
     }
@@ -160,7 +160,7 @@ fn edit_of_an_outdated_or_closed_link_is_rejected() {
 fn owner_over_the_quota_can_remove_but_not_add() {
     let mut harness = LinkHarness::with_images(0..5);
     harness.max_bytes = 20;
-    assert_eq!(harness.put(5..6, |_, _| ()), Err(LedgerError::TooMuchKept { most_bytes: 20 }));
+    assert_eq!(harness.put(5..6, |_, _| ()), Err(LedgerError::StorageQuotaExceeded { max_bytes: 20 }));
     harness.put(0..0, |_, change| change.removed.push(image(0))).unwrap();
 }
 
@@ -200,5 +200,5 @@ fn upload_may_exceed_the_quota_by_a_sixteenth() {
     // Two images and their list use 30 bytes.
     let ledger = LinkHarness::with_images(0..2).ledger;
     let check = |bytes| ledger.check_upload_quota(KEYS.user(), BlobRef { bytes, ..blob(7) }, 320);
-    assert_eq!([310, 311].map(check), [Ok(()), Err(LedgerError::TooMuchKept { most_bytes: 320 })]);
+    assert_eq!([310, 311].map(check), [Ok(()), Err(LedgerError::StorageQuotaExceeded { max_bytes: 320 })]);
 }

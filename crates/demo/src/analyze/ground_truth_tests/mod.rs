@@ -96,7 +96,7 @@ fn check_connection_losses(world: &World, report: &RunReport, context: &str) {
     }
     for loss in &report.connection_losses {
         let mut possible_causes: Vec<&Range<u64>> = Vec::new();
-        possible_causes.extend(world.link_outages.iter().chain(&world.refusals).map(|(_, period)| period));
+        possible_causes.extend(world.link_outages.iter().chain(&world.rejections).map(|(_, period)| period));
         possible_causes.extend(&world.congestion);
         possible_causes.extend(world.outages_around_failures.iter().chain(&world.islands).map(|(_, period)| period));
         if !loss.was_running {

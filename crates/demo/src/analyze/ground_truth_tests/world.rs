@@ -60,7 +60,7 @@ pub struct World {
     /// When the load generator cannot reach one node, or any.
     pub link_outages: Vec<(Option<u16>, Range<u64>)>,
     /// Like `link_outages`, but a firewall refuses the connections.
-    pub refusals: Vec<(Option<u16>, Range<u64>)>,
+    pub rejections: Vec<(Option<u16>, Range<u64>)>,
     /// Like `link_outages`, around a failure of the same node.
     pub outages_around_failures: Vec<(u16, Range<u64>)>,
     /// When the load generator and one node are disconnected from the others.
@@ -112,16 +112,16 @@ impl World {
                         // A firewall refuses the connections to the others. Until they return, that looks like an exit.
                         11 | 12 => {
                             let others = (1..=nodes).filter(|other| *other != node);
-                            world.refusals.extend(others.map(|other| (Some(other), long_period.clone())));
+                            world.rejections.extend(others.map(|other| (Some(other), long_period.clone())));
                             earliest_end = at;
                             world.islands.push((node, long_period));
                         }
                         8 => world.pauses.push(long_period),
-                        9 => world.refusals.push((
+                        9 => world.rejections.push((
                             Some(node),
                             any_period.start..any_period.start + (any_period.end - any_period.start) / 3,
                         )),
-                        _ => world.refusals.push((None, any_period)),
+                        _ => world.rejections.push((None, any_period)),
                     }
                     continue;
                 }
@@ -240,7 +240,7 @@ impl World {
     }
 
     fn is_firewalled(&self, node: u16, at: u64) -> bool {
-        self.refusals
+        self.rejections
             .iter()
             .any(|(refused, period)| refused.is_none_or(|refused| refused == node) && period.contains(&at))
     }

@@ -112,7 +112,7 @@ fn closed_loop_exceeds_neither_its_clients_nor_the_workers() {
         let throughput = report.metrics.requests_per_sec;
         if let Some(latency) = &report.metrics.latency_ms {
             let max_of_clients = f64::from(run.clients) * 1000.0 / latency.min;
-            for rate in report.periods.iter().map(|period| period.answers_per_sec).chain([throughput]) {
+            for rate in report.periods.iter().map(|period| period.responses_per_sec).chain([throughput]) {
                 assert!(rate <= max_of_clients * ROUNDING, "{rate} req/s with {latency:?} in {run:?}");
             }
         }

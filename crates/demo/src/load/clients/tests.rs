@@ -101,11 +101,11 @@ async fn run_with_limits(
         bytes: Bytes::from_static(b"the bytes of a picture"),
     };
     let (mix, labelled) = (OperationMix::Seal, Vec::new());
-    let plan = LoadTestPlan { seed: 3, run_id: "test".into(), clients, requests_each, mix, pictures: 1, labelled };
+    let plan = LoadTestPlan { seed: 3, run_id: "test".into(), clients, requests_each, mix, images: 1, labelled };
     let load = Arc::new(LoadTestContext {
         service: fake,
         plan,
-        pictures: vec![image],
+        images: vec![image],
         model,
         verify: ResponseVerifyMode::All,
         queue,

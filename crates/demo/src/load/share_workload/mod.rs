@@ -99,7 +99,7 @@ struct ViewRequest {
 
 /// The response to one workload request.
 pub(crate) struct WorkloadResponse {
-    /// The request kind. A granted view is a `View`, and a denied one is a `Refusal`.
+    /// The request kind. A granted view is a `View`, and a denied one is a `DeniedView`.
     pub kind: LoadRequestKind,
     pub node: NodeId,
     /// Processing time reported by the node, or zero if it reported none.
@@ -117,7 +117,7 @@ pub(crate) struct WorkloadResponse {
 pub(crate) struct SealedImageCheck {
     pub sealed: Bytes,
     /// The original image.
-    pub picture: InputImage,
+    pub original: InputImage,
     /// The job that produced `sealed` from the original.
     pub work: JobSpec,
     /// The key released to the recipient. `None` for a newly sealed image, which is verified with the cluster key.
@@ -209,7 +209,7 @@ impl ShareWorkload {
     }
 
     async fn seal(&self, image_index: u32, planned: &PlannedRequest) -> Result<WorkloadResponse, FailedRequestError> {
-        let original = &self.originals[planned.picture];
+        let original = &self.originals[planned.image_index];
         let owner = &self.users[self.plan.owner(image_index) as usize];
         let quotas_by_client = self.plan.rights(image_index);
         let quotas_by_user: Vec<(String, u64)> =
@@ -238,7 +238,7 @@ impl ShareWorkload {
             attempts: response.attempts,
             check: Some(SealedImageCheck {
                 sealed: response.image,
-                picture: original.clone(),
+                original: original.clone(),
                 work: JobSpec::Seal(SealedImageEncoding::Compact),
                 key: None,
             }),
@@ -282,7 +282,7 @@ impl ShareWorkload {
             Ok(ImageViewOutcome::Denied(denial)) => {
                 self.record_denial(request);
                 let response_bytes = denial.reason().len() as u64;
-                (LoadRequestKind::Refusal, response_bytes, None)
+                (LoadRequestKind::DeniedView, response_bytes, None)
             }
             // The outcome stays unknown, so the request is retried after the run.
             Err(error) => return Err(FailedRequestError { reason: error.code(), detail: error.to_string(), attempts }),
@@ -445,7 +445,7 @@ fn unseals_to_original(image: &SharedImage, view_key: &ViewKey) -> bool {
 fn sealed_image_check(image: &SharedImage, view_key: &ViewKey) -> SealedImageCheck {
     SealedImageCheck {
         sealed: image.file.bytes.clone(),
-        picture: image.original.clone(),
+        original: image.original.clone(),
         work: JobSpec::Seal(SealedImageEncoding::Compact),
         key: Some(DataKey(view_key.data_key)),
     }

@@ -138,7 +138,7 @@ fn merge_states_the_conditions_and_images_of_every_run_in_either_order() {
     assert_eq!(*conditions, backward.effective_conditions);
     assert_eq!(["clients", "machines", "down"].map(|name| conditions.text(name)), ["100", "2", "1"]);
     assert_eq!(forward.notes[0], "the runs differ in timeout: 2 s | 30 s");
-    assert_eq!(Vec::from_iter(forward.pictures.iter().map(|image| image.answers)), [3, 4, 3]);
+    assert_eq!(Vec::from_iter(forward.images.iter().map(|image| image.responses)), [3, 4, 3]);
 }
 
 #[test]
@@ -314,15 +314,15 @@ fn period_that_covers_a_run_or_merge_has_the_headlines_throughput() {
             // A run without requests has no load for a failure to overlap.
             if down_nodes > 0 && report.longest_gap_ms.is_some() {
                 let normal = periods.remove(0);
-                assert_eq!((normal.seconds, normal.answers_per_sec), (0.0, 0.0), "seed {seed}");
+                assert_eq!((normal.seconds, normal.responses_per_sec), (0.0, 0.0), "seed {seed}");
                 assert_eq!(periods.len(), usize::from(down_nodes), "seed {seed}");
             }
             for period in periods {
                 assert_eq!(period.seconds, report.totals.duration_s, "seed {seed}");
-                assert_eq!(period.answers_per_sec, report.metrics.requests_per_sec, "seed {seed}");
+                assert_eq!(period.responses_per_sec, report.metrics.requests_per_sec, "seed {seed}");
                 // In a closed loop, a response to the warm-up can count as less than one.
-                let uncounted = period.answers as f64 - period.answers_per_sec * period.seconds;
-                let max_uncounted = if is_open_loop { 0 } else { period.answers - report.totals.successful };
+                let uncounted = period.responses as f64 - period.responses_per_sec * period.seconds;
+                let max_uncounted = if is_open_loop { 0 } else { period.responses - report.totals.successful };
                 assert!((-1e-6..max_uncounted as f64 + 1e-6).contains(&uncounted), "seed {seed}");
                 assert_eq!(period.longest_silence_ms, report.longest_gap_ms, "seed {seed}");
             }

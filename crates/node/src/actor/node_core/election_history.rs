@@ -158,16 +158,16 @@ fn oldest_record(results: &BTreeMap<Term, ElectionResult>) -> Option<ElectionRes
 
     // A winner that announced its result first and transferred leadership later could not name the transfer's target.
     // Fill it in: the target is the winner of the following election.
-    if record.handed_over_to.is_none()
+    if record.transferred_to.is_none()
         && let Some(following) = following
         && is_transfer(&record, following)
     {
-        record.handed_over_to = Some(following.coordinator.node);
+        record.transferred_to = Some(following.coordinator.node);
     }
     Some(record)
 }
 
 /// Whether the winner of `previous` transferred leadership to the winner of `next`.
 fn is_transfer(previous: &ElectionResult, next: &ElectionResult) -> bool {
-    next.cause == ElectionCause::HandOver && next.campaign.is_none() && next.vacancy == Some(previous.coordinator)
+    next.cause == ElectionCause::Transfer && next.campaign.is_none() && next.vacancy == Some(previous.coordinator)
 }

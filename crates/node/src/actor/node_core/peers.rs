@@ -48,7 +48,7 @@ impl KnownPeers {
     /// Applies a new membership and discards the heartbeats of incarnations that are not in it.
     pub(crate) fn set_membership(&mut self, membership: Membership) {
         if !membership.is_empty() {
-            self.heartbeats.retain(|member, _| membership.places.contains_key(member));
+            self.heartbeats.retain(|member, _| membership.addresses.contains_key(member));
         }
         self.membership = membership;
     }

@@ -79,7 +79,7 @@ impl NodeCore {
     /// Returns a message that repeats `result` to the successor, if the election ended in a leadership transfer. The
     /// successor must record the result, and may have missed the first announcement.
     fn announcement_for_successor(result: &ElectionResult) -> Option<NodeCoreEffect> {
-        let to = result.handed_over_to?;
+        let to = result.transferred_to?;
         let message = ElectionMessage::Coordinator { leadership: result.coordinator, result: result.clone() };
         Some(NodeCoreEffect::Election(ElectionEffect::Send { to, message }))
     }

@@ -84,7 +84,7 @@ pub fn won_by(node: u16, term: u64) -> ElectionResult {
         votes: Vec::new(),
         voters: 3,
         took_micros: 0,
-        handed_over_to: None,
+        transferred_to: None,
     }
 }
 

@@ -49,7 +49,7 @@ fn find_lost_shares(ledger: &Ledger, owner: UserId, lost: &BTreeSet<BlobRef>) ->
         if let Some(offer) = inbox.offer_blobs().offer(number)
             && lost.contains(&offer.file)
         {
-            let inbox_item = &record.letter;
+            let inbox_item = &record.item;
             shares.push(LostShare { number, is_link: false, images: vec![inbox_item.image] });
         }
     }
@@ -57,7 +57,7 @@ fn find_lost_shares(ledger: &Ledger, owner: UserId, lost: &BTreeSet<BlobRef>) ->
     for (_, link) in ledger.links().owned_by(owner) {
         // A link's list is a blob with the keys of all its images, so losing the list loses every image.
         let is_list_lost = lost.contains(&link.list);
-        let lost_images = link.pictures.iter().filter(|(_, blob)| is_list_lost || lost.contains(blob));
+        let lost_images = link.images.iter().filter(|(_, blob)| is_list_lost || lost.contains(blob));
         let images: Vec<_> = lost_images.map(|(image, _)| *image).collect();
         if !images.is_empty() {
             shares.push(LostShare { number: link.number, is_link: true, images });

@@ -41,10 +41,10 @@ impl TestLedger {
     pub fn offer(&mut self, owner: u8, recipient: u8, number: u8) {
         let file = blob(number);
         let terms = UnwrappedAccessTerms { rights: BTreeMap::from([(user(recipient), 3)]), ..terms(owner) };
-        let matter = InboxItemKind::Offer { bytes: file.bytes, hash: file.hash };
-        let letter = NewInboxItem { to: user(recipient), image: image(number), terms, name: vec![7; 60], matter };
-        let kept = OfferBlob { file, key: String::new() };
-        self.apply_to_inbox(owner, InboxAction::OfferKept { letter, kept, most_bytes: u64::MAX });
+        let kind = InboxItemKind::Offer { bytes: file.bytes, hash: file.hash };
+        let item = NewInboxItem { to: user(recipient), image: image(number), terms, name: vec![7; 60], kind };
+        let blob = OfferBlob { file, key: String::new() };
+        self.apply_to_inbox(owner, InboxAction::OfferBlob { item, blob, max_bytes: u64::MAX });
     }
 
     pub fn withdraw(&mut self, owner: u8, offer: u64) {
@@ -54,9 +54,8 @@ impl TestLedger {
     pub fn link(&mut self, owner: u8, list: u8, images: &[u8]) {
         let until = UnixMillis(NOW.0 + 60_000);
         let terms = UnwrappedAccessTerms { expires: Some(until), ..terms(owner) };
-        let pictures = images.iter().map(|&number| (blob(number), image(number), terms.clone())).collect();
-        let link =
-            NewShareLink { id: UserId([list; 32]), until, list: blob(list), pictures, views: 2, note: Vec::new() };
+        let images = images.iter().map(|&number| (blob(number), image(number), terms.clone())).collect();
+        let link = NewShareLink { id: UserId([list; 32]), until, list: blob(list), images, views: 2, note: Vec::new() };
         let action = ShareLinkAction::Put { link, change: ShareLinkChange::default(), max_bytes: u64::MAX };
         let command = ShareLinkCommand { node: NodeId(1), signed: Some(signed(owner)), action };
         self.apply(owner, LedgerRequest::Link(Box::new(command)));
@@ -64,7 +63,7 @@ impl TestLedger {
 
     fn apply_to_inbox(&mut self, caller: u8, action: InboxAction) {
         let command = InboxLedgerCommand { node: NodeId(1), signed: signed(caller), action };
-        self.apply(caller, LedgerRequest::Letter(Box::new(command)));
+        self.apply(caller, LedgerRequest::Inbox(Box::new(command)));
     }
 
     fn apply(&mut self, caller: u8, request: LedgerRequest) {

@@ -50,7 +50,7 @@ impl BlobService {
         // same bytes again.
         let arrival = crate::pause::observe().fresh_arrival();
         let applied = crate::pause::serve_request(arrival, self.ledger.write(write)).await?;
-        applied.answer.outcome.map_err(|rejection| rejection.why.problem(id))?;
+        applied.result.outcome.map_err(|rejection| rejection.why.problem(id))?;
         Ok(UploadReservation { owner, blob })
     }
 

@@ -38,13 +38,13 @@ impl LedgerService {
     ) -> Result<u64, ProblemDetails> {
         let request = LedgerRequest::User { signed: None, command };
         let applied = self.commit(LedgerWriteCommand { caller: CommandCaller::Administrator, id, request }).await?;
-        Ok(applied.answer.commit)
+        Ok(applied.result.commit)
     }
 
     async fn commit(&self, command: LedgerWriteCommand) -> Result<AppliedWrite, ProblemDetails> {
         let request_id = command.id;
         let applied = self.write(command).await?;
-        match applied.answer.outcome {
+        match applied.result.outcome {
             Ok(_) => Ok(applied),
             Err(rejection) => Err(rejection.why.problem(request_id)),
         }
@@ -81,10 +81,10 @@ impl LedgerService {
 
 /// Returns the number and state that the ledger reports for an inbox item, or for a share link.
 pub fn to_inbox_response(applied: AppliedWrite) -> Result<InboxResponse, ProblemDetails> {
-    let LedgerCommandResult { commit, outcome: Ok(LedgerCommandOutput::Letter(outcome)), .. } = applied.answer else {
+    let LedgerCommandResult { commit, outcome: Ok(LedgerCommandOutput::Inbox(outcome)), .. } = applied.result else {
         return Err(unexpected_output());
     };
-    let (number, state) = outcome.letter.unzip();
+    let (number, state) = outcome.item.unzip();
     Ok(InboxResponse { commit, number, state })
 }
 

@@ -134,7 +134,7 @@ impl LedgerService {
 
     /// All members, including this node and the learners.
     pub(super) fn members(&self) -> BTreeSet<MemberId> {
-        self.raft.memberships().borrow().places.keys().copied().collect()
+        self.raft.memberships().borrow().addresses.keys().copied().collect()
     }
 
     pub(super) fn other_voters(&self) -> Vec<MemberId> {
@@ -272,7 +272,7 @@ impl LedgerService {
         if !should_retry {
             return Err(self.problem(error.clone()));
         }
-        self.write(write.clone()).await.map(|response| response.answer)
+        self.write(write.clone()).await.map(|response| response.result)
     }
 
     fn is_duplicate(&self, write: &LedgerWriteCommand) -> bool {
@@ -439,12 +439,12 @@ impl LedgerService {
 
     /// Returns the HTTP addresses of all members, as recorded in the membership.
     pub fn addresses(&self) -> Vec<HostAndPort> {
-        self.raft.memberships().borrow().places.values().map(|addresses| addresses.http.clone()).collect()
+        self.raft.memberships().borrow().addresses.values().map(|addresses| addresses.http.clone()).collect()
     }
 
     /// Returns a member's base URL: `http://host:port` or `https://host:port`.
     fn member_url(&self, member: MemberId) -> Option<String> {
-        let address = self.raft.memberships().borrow().places.get(&member)?.http.clone();
+        let address = self.raft.memberships().borrow().addresses.get(&member)?.http.clone();
         Some(self.settings.http.url(&address))
     }
 }

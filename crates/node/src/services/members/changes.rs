@@ -60,7 +60,7 @@ where
     let context = MembershipContext { membership, me: group.me(), live: &live };
     let (change, node, addresses, catch_up_timeout) = match request {
         ValidatedMembershipChange::Remove { node } => return remove(group, context, node).await,
-        ValidatedMembershipChange::Admit { change, node, place: addresses, wait: timeout } => {
+        ValidatedMembershipChange::Admit { change, node, addresses, wait: timeout } => {
             (change, node, addresses, timeout)
         }
     };
@@ -70,7 +70,7 @@ where
     let joining_node = identify(node, addresses.clone()).await.map_err(ChangeError::Rejected)?;
 
     match plan_admission(context, change, node, addresses, &joining_node)? {
-        MembershipChangePlan::TakeIn { member, place: addresses, leaves: leaving } => {
+        MembershipChangePlan::TakeIn { member, addresses, leaves: leaving } => {
             let addresses = membership.with_timestamp(member, addresses, cluster_time().0);
             group.add_learner(membership, member, addresses.clone()).await?;
             detail!(Info, "node {}: added {member} at {} as a learner", group.me().node, addresses.http);
@@ -79,14 +79,14 @@ where
             let verb = if change == MembershipChangeKind::Add { "added" } else { "replaced" };
             Ok(format!("node {node} {verb}: {member} at {} is now a voter", addresses.http))
         }
-        MembershipChangePlan::Move { member, place: addresses } => {
+        MembershipChangePlan::Move { member, addresses } => {
             // For an existing member, `add_learner` only updates the addresses.
             group.add_learner(membership, member, addresses.clone()).await?;
             Ok(format!("node {node} ({member}) moved to {}", addresses.http))
         }
-        // `HandOverFirst` asks for a leadership transfer. `Remove` only completes the match, because `plan_admission`
+        // `TransferFirst` asks for a leadership transfer. `Remove` only completes the match, because `plan_admission`
         // never returns it.
-        MembershipChangePlan::HandOverFirst | MembershipChangePlan::Remove { .. } => Err(ChangeError::LeaderIsLeaving),
+        MembershipChangePlan::TransferFirst | MembershipChangePlan::Remove { .. } => Err(ChangeError::LeaderIsLeaving),
     }
 }
 
@@ -96,7 +96,7 @@ async fn remove(
     node: NodeId,
 ) -> Result<String, ChangeError> {
     let MembershipChangePlan::Remove { leaves: leaving } = plan_removal(context, node)? else {
-        // The only other plan for a removal is `HandOverFirst`.
+        // The only other plan for a removal is `TransferFirst`.
         return Err(ChangeError::LeaderIsLeaving);
     };
     let no_promotion = None;

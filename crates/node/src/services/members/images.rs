@@ -51,13 +51,13 @@ impl MembershipService {
 
         let node = request.node;
         let leaving: BTreeSet<MemberId> =
-            membership.places.keys().copied().filter(|member| member.node == node).collect();
+            membership.addresses.keys().copied().filter(|member| member.node == node).collect();
         if leaving.is_empty() || !blobs.may_hold_last_copy(&leaving).await? {
             return Ok(membership.log_length);
         }
         match change {
             ValidatedMembershipChange::Remove { .. } => Err(last_copy_error(node, &format!("remove {node}"))),
-            ValidatedMembershipChange::Admit { place: addresses, .. } => {
+            ValidatedMembershipChange::Admit { addresses, .. } => {
                 if self.is_move(&membership, node, &addresses).await {
                     return Ok(membership.log_length);
                 }

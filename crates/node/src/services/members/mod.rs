@@ -137,7 +137,7 @@ impl MembershipService {
         let log_length = view.last_log.length;
 
         let mut members = Vec::new();
-        for (&member, addresses) in &membership.places {
+        for (&member, addresses) in &membership.addresses {
             // Only the leader reports how many log entries each member has.
             let member_entries = if member == local_member {
                 is_leader.then_some(log_length)
@@ -258,7 +258,7 @@ impl MembershipService {
         // Block membership changes, because a joining node might run an older binary.
         let _guard = self.try_lock()?;
         match raise_cluster_version(self.ledger.raft(), &self.peers).await {
-            Ok(version) => Ok(ClusterUpgradeResponse { level: version }),
+            Ok(version) => Ok(ClusterUpgradeResponse { version }),
             Err(UpgradeError::NotCommitted(error)) => Err(self.ledger.problem(error)),
             Err(error) => Err(ProblemDetails::new(ProblemCode::Conflict, error.to_string())),
         }
@@ -287,9 +287,9 @@ impl MembershipService {
     ) -> Result<HandshakeNodeStatus, ProblemDetails> {
         let local_member = self.ledger.shared().member;
         // If the addresses are this node's own, it knows the answer without a handshake.
-        if self.ledger.shared().place.has_same_addresses(addresses) {
+        if self.ledger.shared().addresses.has_same_addresses(addresses) {
             let last_log = self.ledger.raft().views().borrow().last_log;
-            return Ok(HandshakeNodeStatus { member: local_member, place: addresses.clone(), last_log });
+            return Ok(HandshakeNodeStatus { member: local_member, addresses: addresses.clone(), last_log });
         }
         let timeout = handshake_timeout(self.ledger.raft());
         let version = self.ledger.raft().cluster_version().max(ClusterVersion::OLDEST);
@@ -395,8 +395,10 @@ fn describe_failed_handshake(
     addresses: &MemberAddresses,
 ) -> String {
     match error {
-        DialError::Unwelcome { refusal: rejection @ HandshakeRejection::OldCopy { .. }, .. } => rejection.to_string(),
-        DialError::Wire { error: PeerProtocolError::OtherLevel(error), .. } => {
+        DialError::Unwelcome { rejection: rejection @ HandshakeRejection::StaleData { .. }, .. } => {
+            rejection.to_string()
+        }
+        DialError::Wire { error: PeerProtocolError::OtherVersion(error), .. } => {
             format!("node {node} is reachable at that address, but {error}")
         }
         DialError::NoAddress(error) => {

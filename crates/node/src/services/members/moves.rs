@@ -42,7 +42,7 @@ impl MembershipService {
     pub(super) async fn record_move(&self, report: MemberMove) -> Result<bool, String> {
         let MemberMove { moved: member, to: new_addresses } = report;
         let group = self.ledger.raft().group();
-        let Some(old_addresses) = group.membership().places.get(&member).cloned() else { return Ok(false) };
+        let Some(old_addresses) = group.membership().addresses.get(&member).cloned() else { return Ok(false) };
         if old_addresses.has_same_addresses(&new_addresses) {
             return Ok(true);
         }
@@ -62,7 +62,7 @@ impl MembershipService {
         self.ledger.leader_read_barrier().await.map_err(|problem| problem.detail)?;
         let _guard = self.try_lock().map_err(|problem| problem.detail)?;
         let membership = group.membership();
-        let current = membership.places.get(&member);
+        let current = membership.addresses.get(&member);
         if current.is_some_and(|current| current.has_same_addresses(&new_addresses)) {
             return Ok(true);
         }

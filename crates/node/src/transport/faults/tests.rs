@@ -50,7 +50,7 @@ fn introduction() -> HandshakeNodeStatus {
     let address = SocketAddr::from(([127, 0, 0, 1], 1));
     HandshakeNodeStatus {
         member: member(2),
-        place: MemberAddresses::new(address, address),
+        addresses: MemberAddresses::new(address, address),
         last_log: LogPosition::default(),
     }
 }
@@ -168,12 +168,12 @@ async fn probe_over_cut_link_times_out() {
         assert_eq!(pool.probe(PEER, TEST_TIMEOUT).await, expected);
         for cut in cuts() {
             faults.replace(&[cut]).unwrap();
-            assert_eq!(pool.probe(PEER, Duration::from_millis(10)).await, PortProbeOutcome::NoAnswer, "{cut}");
+            assert_eq!(pool.probe(PEER, Duration::from_millis(10)).await, PortProbeOutcome::NoResponse, "{cut}");
         }
         faults.replace(&[NetworkLinkFault { delay_ms: 50, ..NetworkLinkFault::none(PEER) }]).unwrap();
         assert_eq!(
             pool.probe(PEER, Duration::from_millis(10)).await,
-            PortProbeOutcome::NoAnswer,
+            PortProbeOutcome::NoResponse,
             "delay exceeds the probe timeout"
         );
         assert_eq!(pool.probe(PEER, TEST_TIMEOUT).await, expected);

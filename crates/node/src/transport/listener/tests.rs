@@ -93,7 +93,7 @@ fn addresses(node: u16) -> MemberAddresses {
 }
 
 fn introduction() -> HandshakeNodeStatus {
-    HandshakeNodeStatus { member: member(1), place: addresses(1), last_log: LogPosition::default() }
+    HandshakeNodeStatus { member: member(1), addresses: addresses(1), last_log: LogPosition::default() }
 }
 
 async fn start_server(max_connections: usize) -> TestPeerListener {
@@ -108,7 +108,7 @@ async fn start_server_with_timeout(handshake_timeout: Duration, max_connections:
     let (membership, memberships) = watch::channel(Membership::default());
     let config = PeerListenerConfig {
         me: member(1),
-        place: addresses(1),
+        addresses: addresses(1),
         nodes: vec![NodeId(1), NodeId(2), NodeId(3)],
         membership: memberships,
         own_status: watch::Sender::default().subscribe(),
@@ -160,7 +160,7 @@ impl TestPeerListener {
     }
 
     fn target(&self) -> DialTarget {
-        DialTarget { node: NodeId(1), incarnation: None, address: self.address.into(), level: ClusterVersion::OLDEST }
+        DialTarget { node: NodeId(1), incarnation: None, address: self.address.into(), version: ClusterVersion::OLDEST }
     }
 
     async fn dial_as(
@@ -172,7 +172,7 @@ impl TestPeerListener {
         purpose: PeerTrafficClass,
     ) -> Result<OutboundPeerConnection, DialError> {
         let target =
-            DialTarget { node: NodeId(to), incarnation, address: self.address.into(), level: ClusterVersion::OLDEST };
+            DialTarget { node: NodeId(to), incarnation, address: self.address.into(), version: ClusterVersion::OLDEST };
         dial(tls, from, target, purpose, TEST_TIMEOUT, EmptyLogStub.end()).await
     }
 }
@@ -401,7 +401,7 @@ async fn rejected_peer_receives_reason() {
     let server = start_server(8).await;
     let call =
         async |from: u16, certified_id: u16| match server.dial(&node_tls(&server.ca, certified_id), from, 1).await {
-            Err(DialError::Unwelcome { refusal: rejection, .. }) => rejection,
+            Err(DialError::Unwelcome { rejection, .. }) => rejection,
             other => panic!("{other:?}"),
         };
     assert_eq!(call(9, 9).await, HandshakeRejection::UnknownNode { here: NodeId(1), caller: NodeId(9) });
@@ -420,14 +420,14 @@ async fn only_members_are_admitted_once_membership_exists() {
     let call = async |from: MemberId, expected_incarnation: Option<u64>, purpose| {
         let tls = node_tls(&server.ca, from.node.0);
         match server.dial_as(&tls, from, 1, expected_incarnation.map(Incarnation), purpose).await {
-            Err(DialError::Unwelcome { refusal: rejection, .. }) => Err(rejection),
+            Err(DialError::Unwelcome { rejection, .. }) => Err(rejection),
             other => Ok(other.unwrap()),
         }
     };
     let existing = call(member(3), None, PeerTrafficClass::Control).await.unwrap();
     let addresses = [(member(1), addresses(1)), (member(2), addresses(2))].into();
     let removed = [member(3)].into();
-    server.membership.send_replace(Membership { places: addresses, removed, log_length: 5, ..Membership::default() });
+    server.membership.send_replace(Membership { addresses, removed, log_length: 5, ..Membership::default() });
     let OutboundPeerConnection { mut reader, .. } = existing;
     assert!(
         !matches!(reader.message::<PeerWireFrame>(MAX_MESSAGE_BYTES).await, Ok(Some(_))),
@@ -653,7 +653,7 @@ async fn connect_via_proxy(
     let connection = dial(
         &tls,
         member(2),
-        DialTarget { node: NodeId(1), incarnation: None, address: address.into(), level: ClusterVersion::OLDEST },
+        DialTarget { node: NodeId(1), incarnation: None, address: address.into(), version: ClusterVersion::OLDEST },
         PeerTrafficClass::Heartbeat,
         TEST_TIMEOUT,
         EmptyLogStub.end(),
@@ -700,7 +700,7 @@ async fn resumed_session_keeps_peer_identity() {
         let connection = server.dial(&tls, 2, 1).await.unwrap();
         drop(connection);
         match server.dial(&tls, 3, 1).await {
-            Err(DialError::Unwelcome { refusal: HandshakeRejection::NotCertified { certified, .. }, .. }) => {
+            Err(DialError::Unwelcome { rejection: HandshakeRejection::NotCertified { certified, .. }, .. }) => {
                 assert_eq!(certified, NodeId(2));
             }
             other => panic!("{other:?}"),

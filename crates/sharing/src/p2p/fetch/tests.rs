@@ -19,21 +19,21 @@ fn inbox_item(state: InboxItemState, name: Option<&str>) -> DecryptedInboxItem {
         User { id, name: name.to_owned(), keys, is_expelled: false, reset: None }
     };
     let hash = FileHash(*blake3::hash(CONTENTS).as_bytes());
-    let letter = InboxItem {
+    let item = InboxItem {
         number: 7,
         from: user(UserId([1; 32]), "alice"),
         to: Some(user(BOB, "bob")),
         image: ImageId([0xab; 32]),
         at: UnixMillis(1_700_000_000_000),
         until: EXPIRY,
-        matter: InboxItemKind::Offer { bytes: CONTENTS.len() as u64, hash },
+        kind: InboxItemKind::Offer { bytes: CONTENTS.len() as u64, hash },
         state,
         name: String::new(),
         left: None,
         presence: None,
-        kept: None,
+        blob: None,
     };
-    DecryptedInboxItem { letter, picture: name.map(str::to_owned) }
+    DecryptedInboxItem { item, image_name: name.map(str::to_owned) }
 }
 
 fn open_offer(name: Option<&str>) -> IncomingOffer {
@@ -51,7 +51,7 @@ fn declined_and_sent_offers_are_rejected() {
     let item = inbox_item(InboxItemState::Refused, None);
     let error = |user| IncomingOffer::from_inbox_item(&item, user).unwrap_err();
     assert_eq!(error(BOB).to_string(), "offer 7 is closed: you declined it");
-    assert!(matches!(error(item.letter.from.id), P2pTransferError::NoOffer { number: 7 }));
+    assert!(matches!(error(item.item.from.id), P2pTransferError::NoOffer { number: 7 }));
 }
 
 #[test]

@@ -24,7 +24,7 @@ impl Planner<'_> {
         let world = self.world;
         let mut holdings = self.observed_holdings();
         // The first copy of a photo gets the balance, so prefer one that is open, and then one in an album.
-        let is_in_album = |image| world.albums.iter().any(|album| album.album.pictures.contains(&image));
+        let is_in_album = |image| world.albums.iter().any(|album| album.album.images.contains(&image));
         holdings.sort_by_cached_key(|holding| (!world.is_held(*holding), !is_in_album(holding.0)));
         let mut inferred = Inferred::new();
         for holding in holdings {
@@ -117,7 +117,7 @@ impl Planner<'_> {
                 let is_stale = link.is_some_and(|link| !link.copies.values().any(|copy| *copy == image));
                 return is_stale || state.former_links.contains(&holder);
             }
-            let had_image = album.pictures.contains(&image) || state.former_images.contains(&image);
+            let had_image = album.images.contains(&image) || state.former_images.contains(&image);
             let had_recipient = album.readers.contains_key(&name) || state.former_recipients.contains(&name);
             had_image && had_recipient && !record.shares(&(name.clone(), image))
         };

@@ -201,7 +201,7 @@ impl Planner<'_> {
                 self.plan.replaced.push((*old, index));
             }
             for image in kept {
-                album.album.pictures.insert(image);
+                album.album.images.insert(image);
                 album.state.removed_images.remove(&image);
                 let contents = input.contents.clone();
                 members.push(Member { image, contents, input: Some(index), replaces: replaces.clone(), is_new });
@@ -221,7 +221,7 @@ impl Planner<'_> {
         let images: BTreeSet<ImageId> = members.iter().map(|member| member.image).collect();
         let photos = self.record.photos_of(members.iter().map(|member| &member.contents));
         // Another computer of the owner's may have an album with the same name.
-        let all_images = album.album.pictures.iter().chain(&album.state.former_images);
+        let all_images = album.album.images.iter().chain(&album.state.former_images);
         let all_contents: Vec<Contents> = all_images.map(|image| self.world.catalog.contents(*image)).collect();
         let all_photos = self.record.photos_of(&all_contents);
         let mut ended = Vec::new();

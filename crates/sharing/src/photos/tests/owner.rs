@@ -263,7 +263,7 @@ impl Owner {
                 let is_photo = |image: &ImageId| {
                     self.record.photo(&self.world.catalog.contents(*image)) == self.record.photo(&input.contents)
                 };
-                changes.remove_images = changes.album.album.pictures.iter().copied().filter(is_photo).collect();
+                changes.remove_images = changes.album.album.images.iter().copied().filter(is_photo).collect();
                 self.execute(&Command::Album(&changes), &[], &USERS, None)
             }
             Action::Revoke { photo, user } => {

@@ -118,7 +118,7 @@ fn elected(node: NodeId, term: Term, cause: ElectionCause) -> NodeEvent {
         votes: Vec::new(),
         voters: 3,
         took_micros: 0,
-        handed_over_to: None,
+        transferred_to: None,
     };
     NodeEvent { seq: 1, at_unix_ms: 0, node, term, state: NodeState::Active, what: NodeEventKind::Elected(result) }
 }

@@ -101,7 +101,7 @@ pub async fn run(arguments: &StatusArguments, target: &ClusterConnectionArgument
 
 /// Whether any node responded to the status query.
 fn has_reachable_node(overview: &ClusterOverview) -> bool {
-    overview.nodes.iter().any(|row| row.answers)
+    overview.nodes.iter().any(|row| row.is_reachable)
 }
 
 /// Renders the heading, table and footer, fitting the table to `width` if possible.
@@ -176,7 +176,7 @@ fn state_cell(row: &NodeOverview, layout: TableLayout) -> Cell {
     if row.status.as_ref().is_some_and(|status| status.stands_by) {
         return Cell::new("standby").fg(Color::Yellow);
     }
-    let is_reachable = row.answers;
+    let is_reachable = row.is_reachable;
     if !is_reachable {
         let text = match row.state {
             Some(state) if layout == TableLayout::Full => format!("unreachable (was {state})"),
@@ -205,7 +205,7 @@ fn describe_role(row: &NodeOverview, coordinator: Option<ElectedCoordinator>, la
     };
     // If the whole cluster has no coordinator, the heading reports that, so skip the "no coordinator" note below.
     let Some(coordinator) = coordinator else { return role };
-    if row.answers && row.node == Some(coordinator.node) {
+    if row.is_reachable && row.node == Some(coordinator.node) {
         return match layout {
             TableLayout::Full => format!("{role} [COORDINATOR]"),
             TableLayout::Compact => "coordinator".to_owned(),
@@ -227,7 +227,7 @@ fn describe_queue(status: &NodeStatus) -> String {
 }
 
 fn describe_last_seen(row: &NodeOverview) -> String {
-    if row.answers {
+    if row.is_reachable {
         return "now".to_owned();
     }
     match row.last_seen_ms {

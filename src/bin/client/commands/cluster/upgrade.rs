@@ -66,13 +66,13 @@ pub async fn run(arguments: &UpgradeArguments, target: &ClusterConnectionArgumen
         );
         confirm::confirm(&consequence, "Continue?").await?;
     }
-    upgrade.level = cluster.finish_upgrade().await?.level;
+    upgrade.version = cluster.finish_upgrade().await?.version;
     if !upgrade.is_finished() {
-        diagnostic!("raised the cluster version to {}", upgrade.level);
+        diagnostic!("raised the cluster version to {}", upgrade.version);
         check_can_finish(&upgrade, arguments.output)?;
     }
     if arguments.output == OutputFormat::Json {
-        return print_line(&json_line(&json!({ "level": upgrade.level, "is_finished": upgrade.is_finished() }))?);
+        return print_line(&json_line(&json!({ "level": upgrade.version, "is_finished": upgrade.is_finished() }))?);
     }
     // The cluster version can have the number of an earlier release, which would suggest an unfinished upgrade.
     diagnostic!("the upgrade is finished; {}", upgrade.releases());
@@ -93,7 +93,7 @@ fn not_started_message(upgrade: &ClusterUpgradeStatus) -> Option<String> {
     if upgrade.newest >= ClusterVersion::NEWEST {
         return None;
     }
-    if upgrade.level < ClusterVersion::OLDEST {
+    if upgrade.version < ClusterVersion::OLDEST {
         return upgrade.describe();
     }
     let releases = upgrade.releases();

@@ -317,7 +317,7 @@ fn albums_table(albums: &[Album], image_names: &BTreeMap<ImageId, String>) -> Ta
     let mut table = new_table();
     table.set_header(["ALBUM", "IMAGES", "RECIPIENTS", "LINKS"]);
     for album in albums {
-        let images = if albums.len() == 1 { list_images(album, image_names) } else { album.pictures.len().to_string() };
+        let images = if albums.len() == 1 { list_images(album, image_names) } else { album.images.len().to_string() };
         let mut recipients = Vec::new();
         for (recipient, views) in &album.readers {
             recipients.push(format!("{recipient}: {}", pluralize(*views, "view", "views")));
@@ -334,7 +334,7 @@ fn albums_table(albums: &[Album], image_names: &BTreeMap<ImageId, String>) -> Ta
 /// Returns one line per image, sorted by name and then by ID.
 fn list_images(album: &Album, image_names: &BTreeMap<ImageId, String>) -> String {
     let mut images = Vec::new();
-    for image in &album.pictures {
+    for image in &album.images {
         let name = image_names.get(image).map_or("?", String::as_str);
         images.push((name, image));
     }
@@ -362,7 +362,7 @@ mod tests {
         let images = [1, 2, 3].map(|byte| ImageId([byte; 32]));
         let names = BTreeMap::from([(images[0], "sun.jpg".to_owned()), (images[1], "fog.jpg".to_owned())]);
         let readers = BTreeMap::from([("bob".to_owned(), 5), ("carol".to_owned(), 1)]);
-        let albums = [Album { pictures: images.into(), readers, ..album("Trip") }, album("Home")];
+        let albums = [Album { images: images.into(), readers, ..album("Trip") }, album("Home")];
         assert_eq!(
             table_rows(&albums_table(&albums, &names)),
             ["ALBUM|IMAGES|RECIPIENTS|LINKS", "Trip|3|bob: 5 views\ncarol: 1 view|", "Home|0||"]

@@ -1,7 +1,6 @@
 //! `client fetch`: downloads offered images.
 //!
-//! An offer is a numbered item in the recipient's inbox. In the API types, `letter` is the item and `matter` is its
-//! kind.
+//! An offer is a numbered item in the recipient's inbox.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -139,7 +138,7 @@ struct OfferedImage {
 
 impl OfferedImage {
     fn from_inbox_item(item: &DecryptedInboxItem, user_id: UserId) -> Result<OfferedImage, CommandError> {
-        Ok(OfferedImage { offer: IncomingOffer::from_inbox_item(item, user_id)?, image: item.letter.image })
+        Ok(OfferedImage { offer: IncomingOffer::from_inbox_item(item, user_id)?, image: item.item.image })
     }
 }
 
@@ -169,8 +168,8 @@ async fn find_offers(selectors: &[OfferSelector], session: &UserSession) -> Resu
 fn pending_offers(inbox: &[DecryptedInboxItem], user_id: UserId) -> Result<Vec<SelectedOffer>, CommandError> {
     let mut offers = Vec::new();
     for decrypted in inbox {
-        let item = &decrypted.letter;
-        let is_offer = matches!(item.matter, InboxItemKind::Offer { .. });
+        let item = &decrypted.item;
+        let is_offer = matches!(item.kind, InboxItemKind::Offer { .. });
         let is_incoming = item.from.id != user_id;
         if is_offer && is_incoming && item.state == InboxItemState::Open {
             let lookup = OfferedImage::from_inbox_item(decrypted, user_id);
@@ -195,11 +194,11 @@ mod tests {
         let offer = InboxItemKind::Offer { bytes: 9, hash: FileHash([0; 32]) };
         let mut inbox = vec![inbox_item(offer, InboxItemState::Open); 5];
         for (index, item) in inbox.iter_mut().enumerate() {
-            item.letter.number = 10 + index as u64;
+            item.item.number = 10 + index as u64;
         }
-        inbox[0].letter.state = InboxItemState::Fetched;
-        inbox[2].letter.from = user("bob");
-        inbox[3].letter.matter = InboxItemKind::Request { views: 1 };
+        inbox[0].item.state = InboxItemState::Fetched;
+        inbox[2].item.from = user("bob");
+        inbox[3].item.kind = InboxItemKind::Request { views: 1 };
         let offers = pending_offers(&inbox, user("bob").id).unwrap();
         assert_eq!(offers.iter().map(|offer| offer.number).collect::<Vec<_>>(), [11, 14]);
     }

@@ -1,7 +1,7 @@
 //! The inbox commands: `client inbox`, `request`, `approve`, `refuse` and `withdraw`.
 //!
 //! An inbox holds the numbered items that a user sent or received. A request asks an image's owner for views, and an
-//! offer lets a recipient fetch an image. In the API types, `letter` is the item and `matter` is its kind.
+//! offer lets a recipient fetch an image.
 
 use std::cell::RefCell;
 use std::path::absolute;
@@ -133,7 +133,7 @@ pub async fn request(
 /// Returns the number of the user's open request for `image`.
 fn find_open_request(items: &[DecryptedInboxItem], image: ImageId, user_id: UserId) -> Option<u64> {
     for decrypted in items {
-        let item = &decrypted.letter;
+        let item = &decrypted.item;
         if is_own_request(item, user_id) && item.image == image && item.state == InboxItemState::Open {
             return Some(item.number);
         }
@@ -155,13 +155,13 @@ pub async fn approve(
     let withheld = RefCell::new(Vec::new());
     let approve_one = async |number: u64| {
         let decrypted = session.inbox_item(number).await?;
-        if decrypted.letter.from.id == user_id {
+        if decrypted.item.from.id == user_id {
             let message = format!(
                 "cannot approve {number} because you sent it; hint: run `client withdraw {number}` to withdraw it"
             );
             return Err(CommandError::new(CliExitCode::Denied, message));
         }
-        let response = match photos.lock().await.approve(&decrypted.letter, *views, restore.restore).await? {
+        let response = match photos.lock().await.approve(&decrypted.item, *views, restore.restore).await? {
             Ok(response) => response,
             Err(image) => {
                 withheld.borrow_mut().push((number, image));
@@ -172,7 +172,7 @@ pub async fn approve(
             Some(InboxItemState::Approved { views }) => pluralize(views, "view", "views"),
             _ => "no views".to_owned(),
         };
-        Ok(Some((response, format!("granted {} {granted} of {}", decrypted.letter.from.name, image_name(&decrypted)))))
+        Ok(Some((response, format!("granted {} {granted} of {}", decrypted.item.from.name, image_name(&decrypted)))))
     };
     let batch = Batch::new("approved", "requests", numbers.len(), target);
     respond_to_each(&numbers, &batch, common.output, approve_one).await;
@@ -266,7 +266,7 @@ async fn close(
     let session = common.user.open(target).await?;
     let user_id = session.identity.user();
     // Share links exist only in a cluster that stores images.
-    let can_close_links = action == CloseAction::Withdraw && session.about.keeps_pictures;
+    let can_close_links = action == CloseAction::Withdraw && session.about.stores_images;
     let links = if can_close_links { session.share_links().await? } else { Vec::new() };
     let prompt_verb = match action {
         CloseAction::Refuse => "refuses",
@@ -280,7 +280,7 @@ async fn close(
             let response = session.withdraw_share_link(link).await?;
             return Ok(Some((response, format!("share link {number} was revoked"))));
         }
-        let item = session.inbox_item(number).await?.letter;
+        let item = session.inbox_item(number).await?.item;
         action.check_sender(number, &item, user_id)?;
         let response = session.send_inbox_request(&InboxRequest::Close { number }).await?;
         Ok(Some((response, action.success_message(number, &item))))
@@ -328,20 +328,20 @@ pub async fn inbox(
     warn_about_lost_images(&session).await;
     let user_id = session.identity.user();
     if !all {
-        items.retain(|decrypted| is_listed_by_default(&decrypted.letter, user_id));
+        items.retain(|decrypted| is_listed_by_default(&decrypted.item, user_id));
     }
     if common.output == OutputFormat::Json {
         return print_line(&json_line(&items)?);
     }
     for decrypted in &items {
-        print_line(&format!("{:<5} {}", decrypted.letter.number, describe_item(decrypted, user_id)))?;
+        print_line(&format!("{:<5} {}", decrypted.item.number, describe_item(decrypted, user_id)))?;
     }
 
     if items.is_empty() {
         diagnostic!("No pending requests or offers.{}", if *all { "" } else { " Use --all to include closed ones." });
     }
 
-    items.retain(|decrypted| awaits_response_from(&decrypted.letter, user_id));
+    items.retain(|decrypted| awaits_response_from(&decrypted.item, user_id));
     print_response_hints(&items, common.user.user.as_deref());
     Ok(())
 }
@@ -349,12 +349,12 @@ pub async fn inbox(
 /// Suggests the commands that respond to the `unanswered` items. `user` is the value of `--user`.
 fn print_response_hints(unanswered: &[DecryptedInboxItem], user: Option<&str>) {
     let user_flag = user.map_or_else(String::new, |name| format!(" --user {name}"));
-    if unanswered.iter().any(|pending| is_request(&pending.letter)) {
+    if unanswered.iter().any(|pending| is_request(&pending.item)) {
         diagnostic!(
             "hint: to respond to a request, run `client approve NUMBER{user_flag}` or `client refuse NUMBER{user_flag}`"
         );
     }
-    if unanswered.iter().any(|pending| is_offer(&pending.letter)) {
+    if unanswered.iter().any(|pending| is_offer(&pending.item)) {
         diagnostic!(
             "hint: to respond to an offer, run `client fetch NUMBER{user_flag}` or `client decline NUMBER{user_flag}`"
         );
@@ -381,11 +381,11 @@ fn is_own_request(item: &InboxItem, user_id: UserId) -> bool {
 }
 
 fn is_request(item: &InboxItem) -> bool {
-    matches!(item.matter, InboxItemKind::Request { .. })
+    matches!(item.kind, InboxItemKind::Request { .. })
 }
 
 fn is_offer(item: &InboxItem) -> bool {
-    matches!(item.matter, InboxItemKind::Offer { .. })
+    matches!(item.kind, InboxItemKind::Offer { .. })
 }
 
 #[cfg(test)]
@@ -407,7 +407,7 @@ mod tests {
             (OFFER, InboxItemState::Fetched, "alice withdraws"),
             (OFFER, InboxItemState::Refused, ""),
         ] {
-            let item = inbox_item(kind, state).letter;
+            let item = inbox_item(kind, state).item;
             let mut actions = Vec::new();
             for name in ["alice", "bob"] {
                 let id = user(name).id;
@@ -428,7 +428,7 @@ mod tests {
     #[test]
     fn only_an_own_request_for_the_same_image_is_replaced() {
         let items = [inbox_item(REQUEST, InboxItemState::Open)];
-        let image = items[0].letter.image;
+        let image = items[0].item.image;
         assert_eq!(find_open_request(&items, image, user("alice").id), Some(7));
         assert_eq!(find_open_request(&items, image, user("bob").id), None);
         assert_eq!(find_open_request(&items, ImageId([2; 32]), user("alice").id), None);

@@ -1,6 +1,6 @@
 //! Selection and description of inbox items for the inbox commands.
 //!
-//! An item is a request for views or an offer of an image. In the API types, `letter` is the item, and `presence` is
+//! An item is a request for views or an offer of an image. In the API types, `presence` is
 //! set while the sender of an offer is online.
 
 use std::collections::BTreeSet;
@@ -82,7 +82,7 @@ impl InboxItemsArgument {
 
         let is_in_range = |number: u64| ranges.iter().any(|range| range.contains(&number));
         let mut items = session.inbox().await?;
-        items.retain(|item| is_in_range(item.letter.number) && is_applicable(&item.letter));
+        items.retain(|item| is_in_range(item.item.number) && is_applicable(&item.item));
         let links: Vec<&DecryptedShareLink> = links.iter().filter(|link| is_in_range(link.number)).collect();
         let has_range_matches = !items.is_empty() || !links.is_empty();
         if !has_range_matches && selected.is_empty() {
@@ -96,7 +96,7 @@ impl InboxItemsArgument {
             print_matches(&items, &links, session.identity.user());
             confirm(&format!("this {verb} all items listed above"), "Continue?").await?;
         }
-        selected.extend(items.iter().map(|item| item.letter.number));
+        selected.extend(items.iter().map(|item| item.item.number));
         selected.extend(links.iter().map(|link| link.number));
         Ok(selected.into_iter().collect())
     }
@@ -104,26 +104,17 @@ impl InboxItemsArgument {
 
 fn print_matches(items: &[DecryptedInboxItem], links: &[&DecryptedShareLink], user_id: UserId) {
     for item in items {
-        notify(format!("{:<5} {}", item.letter.number, describe_item(item, user_id)));
+        notify(format!("{:<5} {}", item.item.number, describe_item(item, user_id)));
     }
-    for DecryptedShareLink { number, name, pictures: images, .. } in links {
+    for DecryptedShareLink { number, name, images, .. } in links {
         notify(format!("{number:<5} share link for {}: {images}", name.as_deref().unwrap_or("?")));
     }
 }
 
 /// Describes an inbox item from the perspective of `user_id`, its sender or recipient.
 pub fn describe_item(item: &DecryptedInboxItem, user_id: UserId) -> String {
-    let InboxItem {
-        from,
-        to,
-        matter: kind,
-        state,
-        until: expires_at,
-        left: views_left,
-        presence,
-        kept: stored_copy,
-        ..
-    } = &item.letter;
+    let InboxItem { from, to, kind, state, until: expires_at, left: views_left, presence, blob: stored_copy, .. } =
+        &item.item;
     let image = image_name(item);
     let recipient = to.as_ref().map_or("the owner", |user| &user.name);
     let is_outgoing = from.id == user_id;
@@ -162,7 +153,7 @@ pub fn describe_item(item: &DecryptedInboxItem, user_id: UserId) -> String {
 
 /// Returns the image's name, or a prefix of its ID.
 pub fn image_name(item: &DecryptedInboxItem) -> String {
-    item.picture.clone().unwrap_or_else(|| format!("image {}", TableLayout::Compact.id(item.letter.image)))
+    item.image_name.clone().unwrap_or_else(|| format!("image {}", TableLayout::Compact.id(item.item.image)))
 }
 
 #[cfg(test)]
@@ -175,7 +166,7 @@ mod tests {
     #[test]
     fn items_name_the_other_user_the_expiry_and_the_approved_views() {
         let offer = inbox_item(InboxItemKind::Offer { bytes: 9, hash: FileHash([0; 32]) }, InboxItemState::Open);
-        let expected = format!("you offered cat.jpg to bob: pending until {}", format_date(offer.letter.until));
+        let expected = format!("you offered cat.jpg to bob: pending until {}", format_date(offer.item.until));
         assert_eq!(describe_item(&offer, user("alice").id), expected);
         let request = inbox_item(InboxItemKind::Request { views: 5 }, InboxItemState::Approved { views: 3 });
         assert_eq!(describe_item(&request, user("bob").id), "alice requests 5 views of cat.jpg: approved, 3 views");

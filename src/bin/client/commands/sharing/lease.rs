@@ -81,7 +81,7 @@ pub async fn run(arguments: &ViewLeaseArguments, target: &ClusterConnectionArgum
         notify_resuming();
     }
     let lease_one = async |image: &PlannedImage| {
-        let ViewLeaseReceipt { until: expires_at, answer: response } = resumable_batch.lease(image).await?;
+        let ViewLeaseReceipt { until: expires_at, response } = resumable_batch.lease(image).await?;
         let balance = response.right;
         let remaining = format_views_left(balance);
         let json_output = json!({

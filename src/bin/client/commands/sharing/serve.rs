@@ -67,7 +67,7 @@ pub async fn run(
     // An offer has a `presence` while its sender is online. This process is not serving yet, so a presence on one of
     // the user's own offers comes from another process.
     let is_own_online_offer = |decrypted: &DecryptedInboxItem| {
-        let item = &decrypted.letter;
+        let item = &decrypted.item;
         item.from.id == session.identity.user() && item.presence.is_some()
     };
     let was_served_elsewhere = session.inbox().await?.iter().any(is_own_online_offer);

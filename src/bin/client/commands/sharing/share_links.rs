@@ -48,9 +48,7 @@ fn links_table(links: &[DecryptedShareLink]) -> Table {
     let mut table = new_table();
     table.set_header(["", "FOR", "IMAGES", "VIEWS LEFT", "EXPIRES", "LAST OPENED", "LINK"]);
     for link in links {
-        let DecryptedShareLink {
-            number, name, pictures: images, url, until: expires_at, opened: last_opened_at, ..
-        } = link;
+        let DecryptedShareLink { number, name, images, url, until: expires_at, opened: last_opened_at, .. } = link;
         table.add_row([
             number.to_string(),
             name.clone().unwrap_or_else(|| "?".to_owned()),
@@ -113,7 +111,7 @@ mod tests {
         DecryptedShareLink {
             number: 7,
             name: Some("Grandma".to_owned()),
-            pictures: "cat.jpg".to_owned(),
+            images: "cat.jpg".to_owned(),
             url: Some("url".to_owned()),
             until: UnixMillis(900_000_000),
             rights: balances

@@ -34,7 +34,7 @@ fn queue_time_counts_the_earlier_jobs_of_all_clients() {
     for (jobs_ahead, expected) in [(0, [0.0, 0.25, 0.375]), (1, [0.25, 0.375, 0.5])] {
         let mut nodes = table([NodeReport { jobs_ahead, ..report(125) }; 2]);
         (0..3).for_each(|id| nodes.open_job(NOW, 0, id, JOB.work));
-        assert_eq!([0, 1, 2].map(|id| nodes.queue_place(NOW, 0, id, JOB).1), expected);
+        assert_eq!([0, 1, 2].map(|id| nodes.queue_position(NOW, 0, id, JOB).1), expected);
     }
 }
 

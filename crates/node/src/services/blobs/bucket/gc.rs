@@ -152,7 +152,7 @@ impl BucketBackend {
 
         // A restore keeps no initial member. A cluster that has one is the original, and made that listing itself.
         let membership = self.ledger.raft().group().membership();
-        let is_original = membership.places.values().any(|member| member.since_unix_ms.is_none());
+        let is_original = membership.addresses.values().any(|member| member.since_unix_ms.is_none());
         if is_original {
             return Ok(announced_until);
         }

@@ -72,7 +72,7 @@ impl BucketBackend {
         let json = self.bucket.read(PRESENCE_FILE).await?.unwrap_or_default();
         // An invalid object is replaced. Every running cluster then adds its entry again.
         let stored: Presence = serde_json::from_slice(&json).unwrap_or_default();
-        let members = self.ledger.raft().group().membership().places.into_keys().collect();
+        let members = self.ledger.raft().group().membership().addresses.into_keys().collect();
         let now = UnixMillis(unix_millis());
 
         let mut presence = stored.clone();

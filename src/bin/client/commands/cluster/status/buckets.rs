@@ -17,7 +17,7 @@ pub type NodesByBucket = BTreeMap<String, Vec<NodeId>>;
 
 /// Asks all reachable nodes for their bucket, concurrently.
 pub async fn query(cluster: &Cluster, overview: &ClusterOverview) -> NodesByBucket {
-    let reachable = overview.nodes.iter().filter(|row| row.answers);
+    let reachable = overview.nodes.iter().filter(|row| row.is_reachable);
     let responses = join_all(reachable.map(|row| query_node(cluster, row))).await;
     let mut buckets = NodesByBucket::new();
     for (bucket, node) in responses.into_iter().flatten() {

@@ -35,7 +35,7 @@ fn unreachable_node_shows_last_observed_state() {
         "the highest term should win"
     );
     let rows: Vec<_> =
-        overview.nodes.iter().map(|row| (row.node.unwrap().0, row.answers, row.last_seen_ms, row.lag)).collect();
+        overview.nodes.iter().map(|row| (row.node.unwrap().0, row.is_reachable, row.last_seen_ms, row.lag)).collect();
     assert_eq!(rows, [(1, true, None, Some(0)), (2, false, Some(700), None), (3, true, None, Some(2))]);
     assert_eq!(overview.nodes[1].load, Some(NodeLoad::from(0.75)));
     let table = render(&overview, None);
