@@ -311,7 +311,8 @@ fn released_serde_formats_are_unchanged() {
             }
         }
     }
-    let hint = "do not change released types; append a new enum variant instead (see `protocol::cluster_version`)";
+    let hint =
+        "do not change released types; append a new enum variant instead (see `image_cloud_protocol::cluster_version`)";
     assert!(mismatches.is_empty(), "{hint}:\n{}", mismatches.join("\n"));
 }
 

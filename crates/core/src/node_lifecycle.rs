@@ -251,8 +251,9 @@ impl NodeRecovery {
     /// Processes one input and returns the resulting effects.
     pub fn step(&mut self, now: MonotonicTime, input: NodeRecoveryInput) -> Vec<NodeRecoveryEffect> {
         let mut effects = Vec::new();
-        if let NodeRecoveryInput::Log { length, overwritten } = input {
-            self.record_log(length, overwritten);
+        // The log is only recorded here. The recovery acts on it at the next input.
+        if let NodeRecoveryInput::Log { .. } = input {
+            self.handle(now, input, &mut effects);
             return effects;
         }
         self.postpone_timers_without_cluster(now);
@@ -284,7 +285,8 @@ impl NodeRecovery {
     fn handle(&mut self, now: MonotonicTime, input: NodeRecoveryInput, effects: &mut Vec<NodeRecoveryEffect>) {
         let is_running = matches!(self.state, NodeState::Active | NodeState::Recovering);
         match input {
-            NodeRecoveryInput::Tick | NodeRecoveryInput::Log { .. } => {}
+            NodeRecoveryInput::Tick => {}
+            NodeRecoveryInput::Log { length, overwritten } => self.record_log(length, overwritten),
             NodeRecoveryInput::Failed { why } => {
                 if is_running {
                     self.transition_to(NodeState::Failed, why, effects);

@@ -78,7 +78,7 @@ pub enum LedgerRequest {
     },
     /// A command for the caller's fence or record.
     Owner(Box<OwnerCommand>),
-    /// A request with the fence that its sender saw (`protocol/owner.rs`).
+    /// A request with the fence that its sender saw (`protocol/src/owner.rs`).
     Fenced { fence: u64, request: FencedRequest },
 }
 

@@ -1,4 +1,4 @@
-//! Share links: browser access to images for recipients without keys. See `protocol/share_links.rs` for what the
+//! Share links: browser access to images for recipients without keys. See `protocol/src/share_links.rs` for what the
 //! cluster stores, and `link_editor.rs` for how a link is published.
 //!
 //! With each link, the cluster stores a note that is sealed (encrypted) to the owner's keys. The note holds the link's

@@ -362,17 +362,17 @@ impl ElectionModelState {
         acks.peers.retain(|ack| !self.cut_links.contains(&(from, index_of(ack.member.node))));
         let is_acknowledged = acks.peers.iter().any(|ack| ack.member == member(FIRST_COORDINATOR));
         self.missing_acks[FIRST_COORDINATOR].heartbeat[from] = !is_acknowledged;
-        self.supplement_and_tick(FIRST_COORDINATOR, ElectionInput::Acks { from: member(from), acks: Some(acks) });
+        self.record_and_tick(FIRST_COORDINATOR, ElectionInput::Acks { from: member(from), acks: Some(acks) });
     }
 
     /// Reports to the first coordinator the age of the latest Raft message that a quorum has acknowledged.
     fn report_raft_ack_age(&mut self, age: Duration) {
         self.missing_acks[FIRST_COORDINATOR].raft = age > LEASE;
-        self.supplement_and_tick(FIRST_COORDINATOR, ElectionInput::QuorumAckAge(Some(age)));
+        self.record_and_tick(FIRST_COORDINATOR, ElectionInput::QuorumAckAge(Some(age)));
     }
 
     /// Delivers an input that the core only records. It acts at the following tick, so the invariants are checked then.
-    fn supplement_and_tick(&mut self, node_index: usize, input: ElectionInput) {
+    fn record_and_tick(&mut self, node_index: usize, input: ElectionInput) {
         let Some(before) = &self.cores[node_index] else { return };
         let mut core = before.get().clone();
         assert_eq!(core.step(self.now(node_index), input), []);

@@ -1,4 +1,4 @@
-//! An owner's fence and record (`protocol/owner.rs`), from cluster version 14.
+//! An owner's fence and record (`protocol/src/owner.rs`), from cluster version 14.
 
 use image_cloud_protocol::blobs::FileHash;
 use image_cloud_protocol::owner::{OwnerChangeResponse, OwnerState, RecordWriteRequest, route};

@@ -132,9 +132,8 @@ pub enum ElectionInput {
 }
 
 impl ElectionInput {
-    /// Whether the input only supplements a heartbeat, a tick or a change of the membership. It is recorded without
-    /// any effects, and the election acts on it at the next input.
-    pub(super) fn is_supplement(&self) -> bool {
+    /// Whether the election only records this input, and acts on it at the next one.
+    pub(super) fn is_record_only(&self) -> bool {
         matches!(self, ElectionInput::Acks { .. } | ElectionInput::QuorumAckAge(_) | ElectionInput::PeerLeft(_))
     }
 }

@@ -284,9 +284,9 @@ impl Election {
     /// Processes one input at `now` and returns the effects to execute, in order.
     pub fn step(&mut self, now: MonotonicTime, input: ElectionInput) -> Vec<ElectionEffect> {
         let mut effects = Vec::new();
-        let is_supplement = input.is_supplement();
+        let is_record_only = input.is_record_only();
         self.handle(now, input, &mut effects);
-        if is_supplement {
+        if is_record_only {
             return effects;
         }
 

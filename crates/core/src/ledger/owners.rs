@@ -1,4 +1,4 @@
-//! Each owner's fence and record, from cluster version 14. `protocol/owner.rs` explains both.
+//! Each owner's fence and record, from cluster version 14. `protocol/src/owner.rs` explains both.
 //!
 //! | An owner's command | Without a fence | With a fence |
 //! |---|---|---|

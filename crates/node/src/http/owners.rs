@@ -1,4 +1,4 @@
-//! Endpoints for an owner's fence and record (`protocol/owner.rs`).
+//! Endpoints for an owner's fence and record (`protocol/src/owner.rs`).
 
 use actix_web::{HttpRequest, HttpResponse, web};
 use image_cloud_protocol::blobs::FileHash;

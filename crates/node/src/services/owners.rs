@@ -1,4 +1,4 @@
-//! Reads and changes an owner's fence and record (`protocol/owner.rs`).
+//! Reads and changes an owner's fence and record (`protocol/src/owner.rs`).
 
 use std::sync::Arc;
 

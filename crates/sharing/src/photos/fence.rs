@@ -1,4 +1,4 @@
-//! Keeps a late request from undoing a revocation, with the owner's fence (`protocol/owner.rs`).
+//! Keeps a late request from undoing a revocation, with the owner's fence (`protocol/src/owner.rs`).
 //!
 //! The cluster rejects every request that is older than the owner's latest revocation, whichever photo that concerned.
 //! A command that is still running then reads what was taken away, and repeats the requests that this leaves alone.
