@@ -346,6 +346,12 @@ mod tests {
     }
 
     #[test]
+    fn usage_in_an_error_lists_only_the_typed_options() {
+        let error = matches("--warm-up 1s --no-page --exit=1").unwrap_err().to_string();
+        assert!(error.contains("Usage: demo --warm-up <TIME> --no-page --exit\n"), "{error}");
+    }
+
+    #[test]
     fn single_run_keeps_its_flags_and_defaults() {
         let line = "-c 7 --threshold p95<1s --threshold p50<1s --exit --attach h:1,h:2 --attach h:3 --verify none";
         let [RunPlan { arguments, .. }] = &runs(line)[..] else { panic!("expected one run") };

@@ -37,6 +37,7 @@ const DOWN_MARGIN: Duration = Duration::from_secs(6);
 /// Stress a cluster while its nodes fail, and report throughput and latency
 #[derive(Clone, Debug, Parser, serde::Serialize, serde::Deserialize)]
 #[command(name = "demo", bin_name = "demo", version)]
+#[group(skip)]
 #[command(args_conflicts_with_subcommands = true, group = ArgGroup::new("team_role").args(["machines", "assist"]))]
 pub(crate) struct DemoArguments {
     /// Subcommand to run instead of a load test.
