@@ -20,7 +20,7 @@ use crate::services::{AuthenticatedUser, Node, SignedImageHeader, UnverifiedSign
 
 /// Returns the request's idempotency key, or a new ID if it has none.
 pub fn request_id(request: &HttpRequest) -> Result<RequestId, ApiError> {
-    let Some(value) = request.headers().get(route::REQUEST_ID) else { return Ok(new_request_id()) };
+    let Some(value) = request.headers().get(route::REQUEST_ID) else { return Ok(new_request_id()?) };
     let text = value.to_str().unwrap_or("(not text)");
     text.parse().map_err(|error| ApiError::new(ProblemCode::BadRequest, format!("{}: {error}", route::REQUEST_ID)))
 }

@@ -290,7 +290,7 @@ impl JoinService {
     }
 
     async fn submit(&self, command: UserAccountCommand) -> Result<(), ProblemDetails> {
-        self.ledger.commit_as_administrator(new_request_id(), command).await.map(drop)
+        self.ledger.commit_as_administrator(new_request_id()?, command).await.map(drop)
     }
 }
 

@@ -35,7 +35,7 @@ use super::{
 use crate::actor::node_core::NodeCoreEvent;
 use crate::actor::{GetStatus, NodeActor, PlaceJobs, process_stats};
 use crate::console::log_message;
-use crate::jobs::{Admission, JobAdmissionRequest, JobQueue, WorkerContext};
+use crate::jobs::{Admission, JobAdmissionRequest, JobQueue, WorkerContext, random_bytes};
 use crate::raft::{RaftNode, StateHashError};
 use crate::state::SharedNodeState;
 use crate::state::quorum::time_without_quorum;
@@ -315,10 +315,8 @@ impl Node {
 
 /// Generates an ID for a request that has none. A seeded generator would repeat IDs after a restart, and those requests
 /// would be wrongly deduplicated.
-pub(crate) fn new_request_id() -> RequestId {
-    let mut bytes = [0; 16];
-    aws_lc_rs::rand::fill(&mut bytes).expect("AWS-LC aborts instead of failing");
-    RequestId(bytes)
+pub(crate) fn new_request_id() -> Result<RequestId, ProblemDetails> {
+    random_bytes().map(RequestId)
 }
 
 fn has_http_host_name(addresses: &MemberAddresses, host: &str) -> bool {
