@@ -60,14 +60,14 @@ pub struct NodeLoadTable {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct JobPlacementSettings {
     /// TTL of a pending placement whose job never arrives, e.g. because the client chose another node.
-    pub(crate) arrival_limit: Duration,
+    pub(crate) pending_ttl: Duration,
     /// Maximum number of pending placements per node. The oldest is evicted first.
-    pub(crate) uncovered_limit: usize,
+    pub(crate) max_pending: usize,
 }
 
 impl Default for JobPlacementSettings {
     fn default() -> Self {
-        JobPlacementSettings { arrival_limit: Duration::from_secs(1), uncovered_limit: 4096 }
+        JobPlacementSettings { pending_ttl: Duration::from_secs(1), max_pending: 4096 }
     }
 }
 
@@ -122,7 +122,7 @@ impl NodeLoadTable {
     /// Places one job of an announcement. The job is added to the client's open jobs in `hints`, so that it counts when
     /// the announcement's next job is placed. Returns `None` if no node is Active.
     pub fn place(&mut self, now: MonotonicTime, job: JobSize, hints: &mut PlacementHints) -> Option<ExplainedChoice> {
-        let JobPlacementSettings { arrival_limit: pending_ttl, uncovered_limit: max_pending } = self.settings;
+        let JobPlacementSettings { pending_ttl, max_pending } = self.settings;
         let model = self.completion_model();
         for (node, entry) in &mut self.nodes {
             entry.pending.remove_older_than(now - pending_ttl);
@@ -201,7 +201,7 @@ impl NodeLoadTable {
             let entry = self.nodes.entry(exported.node).or_default();
             entry.load = exported.load;
             entry.pending = PendingPlacements::default();
-            let pending_count = (exported.uncovered as usize).min(self.settings.uncovered_limit);
+            let pending_count = (exported.uncovered as usize).min(self.settings.max_pending);
             for _ in 0..pending_count {
                 entry.pending.push(now, mean_work);
             }
@@ -493,7 +493,7 @@ mod tests {
 
     #[test]
     fn oldest_pending_job_leaves_the_backlog_first() {
-        let settings = JobPlacementSettings { uncovered_limit: 3, ..JobPlacementSettings::default() };
+        let settings = JobPlacementSettings { max_pending: 3, ..JobPlacementSettings::default() };
         let mut placement = NodeLoadTable::new(settings);
         let now = MonotonicTime(5);
         placement.step(now, report(1, 0.0, 0));

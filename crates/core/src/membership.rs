@@ -24,8 +24,8 @@ use image_cloud_protocol::membership::{
 use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 use thiserror::Error;
 
-/// The latest membership in a node's log, which may not be committed yet. [`addresses`](Self::addresses) also includes the
-/// members of the last committed membership.
+/// The latest membership in a node's log, which may not be committed yet. [`addresses`](Self::addresses) also includes
+/// the members of the last committed membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Membership {
     /// The addresses of every member.

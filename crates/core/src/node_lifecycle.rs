@@ -1,6 +1,6 @@
 //! The node lifecycle: Active → Failed → Recovering → Active, and finally Stopping. A node starts in Recovering.
 //!
-//! [`NodeRecovery`] is one node's state machine. It does no I/O: [`NodeRecovery::step`] takes an input and returns
+//! [`NodeLifecycle`] is one node's state machine. It does no I/O: [`NodeLifecycle::step`] takes an input and returns
 //! effects. Most of it is the *sync*, in which a Recovering node catches up with the cluster. The *coordinator*
 //! is the Raft leader, which also assigns jobs to nodes.
 //!
@@ -30,8 +30,8 @@ use image_cloud_protocol::time::MonotonicTime;
 
 /// One node's lifecycle state and recovery progress.
 #[derive(Clone, Debug)]
-pub struct NodeRecovery {
-    settings: NodeRecoverySettings,
+pub struct NodeLifecycle {
+    settings: NodeLifecycleSettings,
     state: NodeState,
     sync: StateSyncProgress,
     recovery_started_at: MonotonicTime,
@@ -55,26 +55,26 @@ pub struct NodeRecovery {
 
 /// Recovery timeouts and delays.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NodeRecoverySettings {
+pub struct NodeLifecycleSettings {
     /// This node.
     pub me: NodeId,
     /// Response timeout before trying the next peer.
     pub response_timeout: Duration,
     /// Retry delay after a response from a peer that is not Active.
-    pub pause: Duration,
+    pub retry_delay: Duration,
     /// Time in the Recovering state after which the node accepts jobs without being in sync.
     pub jobs_only_after: Duration,
     /// How long the node measures its load before accepting jobs.
     pub warm_up: Duration,
 }
 
-impl NodeRecoverySettings {
+impl NodeLifecycleSettings {
     /// Returns the default settings for node `me`.
     pub fn new(me: NodeId) -> Self {
-        NodeRecoverySettings {
+        NodeLifecycleSettings {
             me,
             response_timeout: Duration::from_secs(1),
-            pause: Duration::from_millis(20),
+            retry_delay: Duration::from_millis(20),
             jobs_only_after: Duration::from_secs(2),
             warm_up: Duration::from_millis(50),
         }
@@ -83,12 +83,12 @@ impl NodeRecoverySettings {
 
 /// An input to the recovery state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum NodeRecoveryInput {
+pub enum NodeLifecycleInput {
     /// Timer tick.
     Tick,
     /// Whether the node is excluded from the cluster. Until it becomes a member, it has nothing to recover and accepts
     /// no jobs.
-    Outsider(bool),
+    Excluded(bool),
     /// A simulated failure started.
     Failed {
         /// Human-readable reason.
@@ -105,7 +105,7 @@ pub enum NodeRecoveryInput {
     Coordinator(Option<ElectedCoordinator>),
     /// The reachable Active peers.
     ActivePeers(BTreeSet<NodeId>),
-    /// A response to [`NodeRecoveryEffect::AskStateSync`].
+    /// A response to [`NodeLifecycleEffect::AskStateSync`].
     Synced(StateSyncResponse),
     /// The size of the local log. The first one describes the log that the node started with. It has no effects: the
     /// `Applied` or `Tick` that follows acts on it.
@@ -125,7 +125,7 @@ pub enum NodeRecoveryInput {
 
 /// A side effect requested by the recovery state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum NodeRecoveryEffect {
+pub enum NodeLifecycleEffect {
     /// Log and publish the transition.
     StateChanged {
         from: NodeState,
@@ -133,7 +133,7 @@ pub enum NodeRecoveryEffect {
         /// Human-readable reason.
         why: String,
     },
-    /// Send a `StateSync` request to `peer` and report the response as [`NodeRecoveryInput::Synced`].
+    /// Send a `StateSync` request to `peer` and report the response as [`NodeLifecycleInput::Synced`].
     AskStateSync {
         peer: NodeId,
         /// Number of entries that this node has applied.
@@ -192,10 +192,10 @@ struct LogCounts {
     overwritten: u64,
 }
 
-impl NodeRecovery {
+impl NodeLifecycle {
     /// Creates the state of a freshly started node, which is Recovering.
-    pub fn new(settings: NodeRecoverySettings, now: MonotonicTime) -> Self {
-        NodeRecovery {
+    pub fn new(settings: NodeLifecycleSettings, now: MonotonicTime) -> Self {
+        NodeLifecycle {
             accept_jobs_at: now + settings.jobs_only_after,
             settings,
             state: NodeState::Recovering,
@@ -249,10 +249,10 @@ impl NodeRecovery {
     }
 
     /// Processes one input and returns the resulting effects.
-    pub fn step(&mut self, now: MonotonicTime, input: NodeRecoveryInput) -> Vec<NodeRecoveryEffect> {
+    pub fn step(&mut self, now: MonotonicTime, input: NodeLifecycleInput) -> Vec<NodeLifecycleEffect> {
         let mut effects = Vec::new();
         // The log is only recorded here. The recovery acts on it at the next input.
-        if let NodeRecoveryInput::Log { .. } = input {
+        if let NodeLifecycleInput::Log { .. } = input {
             self.handle(now, input, &mut effects);
             return effects;
         }
@@ -282,36 +282,36 @@ impl NodeRecovery {
         }
     }
 
-    fn handle(&mut self, now: MonotonicTime, input: NodeRecoveryInput, effects: &mut Vec<NodeRecoveryEffect>) {
+    fn handle(&mut self, now: MonotonicTime, input: NodeLifecycleInput, effects: &mut Vec<NodeLifecycleEffect>) {
         let is_running = matches!(self.state, NodeState::Active | NodeState::Recovering);
         match input {
-            NodeRecoveryInput::Tick => {}
-            NodeRecoveryInput::Log { length, overwritten } => self.record_log(length, overwritten),
-            NodeRecoveryInput::Failed { why } => {
+            NodeLifecycleInput::Tick => {}
+            NodeLifecycleInput::Log { length, overwritten } => self.record_log(length, overwritten),
+            NodeLifecycleInput::Failed { why } => {
                 if is_running {
                     self.transition_to(NodeState::Failed, why, effects);
                 }
             }
-            NodeRecoveryInput::FailureOver => {
+            NodeLifecycleInput::FailureOver => {
                 if self.state == NodeState::Failed {
                     self.start_recovery(now);
                     self.transition_to(NodeState::Recovering, "simulated failure ended".into(), effects);
                 }
             }
-            NodeRecoveryInput::Stop { why } => {
+            NodeLifecycleInput::Stop { why } => {
                 if is_running {
                     self.transition_to(NodeState::Stopping, why, effects);
                 }
             }
-            NodeRecoveryInput::Coordinator(coordinator) => self.set_coordinator(coordinator),
-            NodeRecoveryInput::ActivePeers(peers) => self.active_peers = peers,
-            NodeRecoveryInput::Outsider(is_excluded) => self.set_excluded(now, is_excluded, effects),
-            NodeRecoveryInput::Synced(response) => {
+            NodeLifecycleInput::Coordinator(coordinator) => self.set_coordinator(coordinator),
+            NodeLifecycleInput::ActivePeers(peers) => self.active_peers = peers,
+            NodeLifecycleInput::Excluded(is_excluded) => self.set_excluded(now, is_excluded, effects),
+            NodeLifecycleInput::Synced(response) => {
                 if self.state != NodeState::Failed {
                     self.handle_sync_response(now, response, effects);
                 }
             }
-            NodeRecoveryInput::Applied { applied, own_term } => {
+            NodeLifecycleInput::Applied { applied, own_term } => {
                 self.applied = applied;
                 self.has_own_term_entry = own_term;
             }
@@ -329,7 +329,7 @@ impl NodeRecovery {
         }
     }
 
-    fn set_excluded(&mut self, now: MonotonicTime, is_excluded: bool, effects: &mut Vec<NodeRecoveryEffect>) {
+    fn set_excluded(&mut self, now: MonotonicTime, is_excluded: bool, effects: &mut Vec<NodeLifecycleEffect>) {
         let was_excluded = self.is_excluded;
         self.is_excluded = is_excluded;
         if was_excluded {
@@ -354,7 +354,7 @@ impl NodeRecovery {
         &mut self,
         now: MonotonicTime,
         response: StateSyncResponse,
-        effects: &mut Vec<NodeRecoveryEffect>,
+        effects: &mut Vec<NodeLifecycleEffect>,
     ) {
         let StateSyncProgress::Requesting(search) = &mut self.sync else { return };
         let is_from_queried_peer = search.in_flight.is_some_and(|request| request.peer == response.node);
@@ -365,11 +365,10 @@ impl NodeRecovery {
         if !response.active {
             search.tried.insert(response.node);
             search.in_flight = None;
-            let retry_delay = self.settings.pause;
-            search.next_request_at = now + retry_delay;
+            search.next_request_at = now + self.settings.retry_delay;
             return;
         }
-        effects.push(NodeRecoveryEffect::Adopt(response.clone()));
+        effects.push(NodeLifecycleEffect::Adopt(response.clone()));
         self.sync = StateSyncProgress::CatchingUp { response };
     }
 
@@ -380,7 +379,7 @@ impl NodeRecovery {
         is_coordinator && self.has_own_term_entry && self.applied > self.applied_at_start
     }
 
-    fn advance_sync(&mut self, now: MonotonicTime, effects: &mut Vec<NodeRecoveryEffect>) {
+    fn advance_sync(&mut self, now: MonotonicTime, effects: &mut Vec<NodeLifecycleEffect>) {
         if self.has_confirmed_leadership() {
             self.finish_sync(now, self.settings.me, "confirmed as coordinator", effects);
             return;
@@ -400,7 +399,7 @@ impl NodeRecovery {
     }
 
     /// Makes the node Active without being in sync, if the sync is taking too long.
-    fn accept_jobs_if_overdue(&mut self, now: MonotonicTime, effects: &mut Vec<NodeRecoveryEffect>) {
+    fn accept_jobs_if_overdue(&mut self, now: MonotonicTime, effects: &mut Vec<NodeLifecycleEffect>) {
         if self.state == NodeState::Recovering && now >= self.accept_jobs_at {
             let seconds = self.settings.jobs_only_after.as_secs_f64();
             let reason = match self.coordinator {
@@ -415,7 +414,7 @@ impl NodeRecovery {
 
     /// Requests a sync from the coordinator first, then from the Active peers. A peer that times out is retried after
     /// the others.
-    fn request_sync(&mut self, now: MonotonicTime, effects: &mut Vec<NodeRecoveryEffect>) {
+    fn request_sync(&mut self, now: MonotonicTime, effects: &mut Vec<NodeLifecycleEffect>) {
         let StateSyncProgress::Requesting(search) = &mut self.sync else { return };
         if now < search.next_request_at {
             return;
@@ -442,14 +441,14 @@ impl NodeRecovery {
             // No entry is requested while others are pending, because more entries would keep a slow cluster behind.
             let has_pending_entries = self.log.is_some_and(|log| log.length > self.applied);
             if has_timed_out && !has_pending_entries {
-                effects.push(NodeRecoveryEffect::ProveLeadership);
+                effects.push(NodeLifecycleEffect::ProveLeadership);
             }
             search.in_flight = Some(InFlightRequest { peer: local_id, sent_at: now });
         } else if let Some(peer) = next_peer {
             // If this is the only peer, it is queried again after the timeout. A late response to the first request is
             // then still accepted, so keep the request open for twice as long.
             let limit = 2 * response_timeout;
-            effects.push(NodeRecoveryEffect::AskStateSync { peer, applied: self.applied, limit });
+            effects.push(NodeLifecycleEffect::AskStateSync { peer, applied: self.applied, limit });
             search.in_flight = Some(InFlightRequest { peer, sent_at: now });
         } else {
             search.in_flight = None;
@@ -457,7 +456,7 @@ impl NodeRecovery {
     }
 
     /// Completes the sync. `from` is the peer that served it, or this node if it was confirmed as coordinator.
-    fn finish_sync(&mut self, now: MonotonicTime, from: NodeId, reason: &str, effects: &mut Vec<NodeRecoveryEffect>) {
+    fn finish_sync(&mut self, now: MonotonicTime, from: NodeId, reason: &str, effects: &mut Vec<NodeLifecycleEffect>) {
         if self.sync == StateSyncProgress::Done || self.state == NodeState::Failed {
             return;
         }
@@ -467,7 +466,7 @@ impl NodeRecovery {
         }
         let entries = if from == self.settings.me { 0 } else { self.received_entries() };
         let took = now.since(self.duration_measured_from);
-        effects.push(NodeRecoveryEffect::Recovered { from: Some(from), entries, took });
+        effects.push(NodeLifecycleEffect::Recovered { from: Some(from), entries, took });
     }
 
     /// Returns how many of the applied entries arrived during this recovery.
@@ -484,8 +483,8 @@ impl NodeRecovery {
         log_at_start.length.saturating_sub(overwritten_since_start)
     }
 
-    fn transition_to(&mut self, to: NodeState, reason: String, effects: &mut Vec<NodeRecoveryEffect>) {
-        effects.push(NodeRecoveryEffect::StateChanged { from: self.state, to, why: reason });
+    fn transition_to(&mut self, to: NodeState, reason: String, effects: &mut Vec<NodeLifecycleEffect>) {
+        effects.push(NodeLifecycleEffect::StateChanged { from: self.state, to, why: reason });
         self.state = to;
     }
 }

@@ -94,7 +94,7 @@ pub fn election_event(node: u16, seq: u64, at_ms: i64, term: u64, cause: Electio
         load: NodeLoad::from_hundredths(hundredths),
         last_log: LogPosition { term: Term(1), length: 3 },
         state: NodeState::Active,
-        finding: ProbeVerdict::Gone,
+        verdict: ProbeVerdict::Gone,
     };
     let others = (1..=3).filter(|other| *other != node).map(|other| standing(other, 50 + u32::from(other)));
     let result = ElectionResult {

@@ -225,7 +225,7 @@ fn describe_election_message(message: &ElectionMessage, to: u16, freezes_loads: 
             format!("The sender starts an election ({cause}). Each receiver reports its own load."),
         ),
         ElectionMessage::LoadResponse { standing, .. } => {
-            let verdict = match standing.finding {
+            let verdict = match standing.verdict {
                 ProbeVerdict::Alive => "leader reachable",
                 ProbeVerdict::Gone => "leader unreachable",
                 ProbeVerdict::RaftSilent => "leader's Raft unresponsive",

@@ -420,7 +420,7 @@ impl SimulationRecorder {
         use election::ElectionEffect as Election;
         let node_id = node_number(index);
         let (text, explanation) = match effect {
-            NodeCoreEffect::Liveness(failure_detector::FailureDetectorEffect::Suspected { node, cause }) => (
+            NodeCoreEffect::Detector(failure_detector::FailureDetectorEffect::Suspected { node, cause }) => (
                 format!("suspects that node {node} has failed"),
                 format!("Detected by its own failure detector: {cause}."),
             ),

@@ -88,7 +88,8 @@ pub struct CandidateStatus {
     /// Active, Recovering or Stopping. Failed nodes do not respond.
     pub state: NodeState,
     /// The result of the candidate's probe of the suspected coordinator in this round.
-    pub finding: ProbeVerdict,
+    #[serde(rename = "finding")]
+    pub verdict: ProbeVerdict,
 }
 
 /// The method by which the nominee seeks confirmation from Raft.

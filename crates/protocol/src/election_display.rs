@@ -189,7 +189,7 @@ mod tests {
             load: NodeLoad::from_hundredths(load),
             last_log: LogPosition::default(),
             state,
-            finding: ProbeVerdict::Gone,
+            verdict: ProbeVerdict::Gone,
         };
         let result = ElectionResult {
             coordinator: ElectedCoordinator { term: Term(4), node: NodeId(3) },

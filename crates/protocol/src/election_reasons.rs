@@ -160,9 +160,9 @@ fn is_rival(result: &ElectionResult, candidate: &CandidateStatus, winner: &Candi
     }
     let previous_coordinator = result.vacancy;
     let was_coordinator = previous_coordinator.is_some_and(|previous| previous.node == candidate.member.node);
-    // Every candidate probes the previous coordinator, so that coordinator's own `finding` is about itself. These two
+    // Every candidate probes the previous coordinator, so that coordinator's own `verdict` is about itself. These two
     // verdicts mean that it is still the Raft leader, and a leader cannot run for election.
-    let is_still_leader = matches!(candidate.finding, ProbeVerdict::Alive | ProbeVerdict::RaftSilent);
+    let is_still_leader = matches!(candidate.verdict, ProbeVerdict::Alive | ProbeVerdict::RaftSilent);
     let must_step_down =
         matches!(result.cause, ElectionCause::PlannedStop | ElectionCause::DiskStall | ElectionCause::MembershipChange);
     if was_coordinator && (is_still_leader || must_step_down) {

@@ -68,7 +68,7 @@ impl From<&ElectionMessage> for MessageSummary {
                 Self::new("LoadQuery", question.unwrap_or_default())
             }
             ElectionMessage::LoadResponse { standing, .. } => {
-                let CandidateStatus { load, last_log, state, finding: verdict, .. } = standing;
+                let CandidateStatus { load, last_log, state, verdict, .. } = standing;
                 let log = describe_log(*last_log);
                 Self::new("LoadResponse", format!("load {load}, {log}, {state}, verdict {verdict:?}"))
             }

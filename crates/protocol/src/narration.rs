@@ -87,7 +87,7 @@ mod tests {
             load: NodeLoad::from_hundredths(load),
             last_log: LogPosition::default(),
             state,
-            finding: ProbeVerdict::Gone,
+            verdict: ProbeVerdict::Gone,
         };
         ElectionResult {
             coordinator: ElectedCoordinator { term: Term(8), node: NodeId(3) },

@@ -1,7 +1,7 @@
 //! An album and the bookkeeping that lets an edit continue after an interruption, or after the cluster was restored
 //! from a backup.
 //!
-//! Link names are stored *folded*: in lowercase and in one Unicode normalization (`sharing/names.rs`).
+//! Link names are stored *folded*: in lowercase and in one Unicode normalization (`names.rs`).
 //!
 //! In an [`Album`], `readers` are the recipients. The cluster treats a share link like a
 //! user, so a link's ID is a [`UserId`].

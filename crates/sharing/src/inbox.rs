@@ -23,7 +23,7 @@ use super::{PreviewMetadata, SharingError, UserSession};
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct DecryptedInboxItem {
     /// The item as the cluster reports it.
-    #[serde(rename = "letter", flatten)]
+    #[serde(flatten)]
     pub item: InboxItem,
     /// The image name, or `None` if it was sealed to another user or to keys that have since been replaced.
     #[serde(rename = "picture")]

@@ -41,7 +41,7 @@
 //!    can unseal a replayed response.
 //! 9. The sealed key is returned to the client, and only bob can unseal it.
 //! 10. The client unseals the key and the image, renames the output file, and only then removes the request ID from the
-//!     journal (`sharing/view.rs`).
+//!     journal (`view.rs`).
 
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 

@@ -210,7 +210,7 @@ impl ElectionHistory {
                     }
                 }
             }
-            ElectionInput::Found { round, finding: ProbeVerdict::Gone, .. } => {
+            ElectionInput::Verdict { round, verdict: ProbeVerdict::Gone, .. } => {
                 if let Some(record) = self.rounds.get_mut(round) {
                     record.failure_witnesses.insert(node_index);
                 }
@@ -248,7 +248,7 @@ impl ElectionHistory {
         }
         let nominee = index_of(nomination.nominee);
         let failure_reports =
-            nomination.standings.iter().filter(|standing| standing.finding != ProbeVerdict::Alive).count();
+            nomination.standings.iter().filter(|standing| standing.verdict != ProbeVerdict::Alive).count();
         self.require(ElectionInvariant::NominationRequiresQuorum, failure_reports > NODES / 2);
 
         let Some(round) = self.rounds.get_mut(&nomination.round) else { return };
@@ -344,7 +344,7 @@ fn ranked_candidates(standings: &[CandidateStatus], round: &ElectionRoundRecord)
     };
     let is_incumbent = |standing: &&CandidateStatus| {
         // A coordinator that reports its Raft as unresponsive is stuck in a leadership transfer and cannot campaign.
-        matches!(standing.finding, ProbeVerdict::Alive | ProbeVerdict::RaftSilent)
+        matches!(standing.verdict, ProbeVerdict::Alive | ProbeVerdict::RaftSilent)
             && round.vacancy.is_some_and(|vacancy| vacancy.node == standing.member.node)
     };
     let mut candidates: Vec<usize> = standings

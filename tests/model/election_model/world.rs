@@ -223,7 +223,7 @@ impl ModelCheckScenario {
     fn settings(&self, node_index: usize) -> ElectionSettings {
         let steps = |count: u64| Duration::from_millis(count * STEP_MS);
         ElectionSettings {
-            suspicion: steps(1),
+            heartbeat_timeout: steps(1),
             round_timeout: steps(u64::from(ROUND_STEPS)),
             nominee_timeout: steps(1),
             lease: LEASE,
@@ -231,13 +231,13 @@ impl ModelCheckScenario {
             jitter: Duration::ZERO,
             quick_retry: steps(1),
             quick_retries: 1,
-            dead_man: Duration::from_secs(3600),
+            leaderless_timeout: Duration::from_secs(3600),
             // Let the winner keep leadership. The final step of an election is tested separately.
             catch_up: Duration::ZERO,
             transfer_timeout: steps(1),
             transfer_hold: Duration::ZERO,
             transfer_cooldown: if self.transfers > 0 { Duration::ZERO } else { Duration::from_micros(u64::MAX) },
-            broken: self.disabled_rule.into_iter().collect(),
+            disabled_rules: self.disabled_rule.into_iter().collect(),
             ..ElectionSettings::new(member(node_index), members().map(|member| member.node).to_vec())
         }
     }
@@ -270,7 +270,7 @@ impl ElectionModelState {
     }
 
     fn local_load_input(&self, node_index: usize) -> ElectionInput {
-        ElectionInput::Own { load: NodeLoad::from_hundredths(self.loads[node_index]), state: NodeState::Active }
+        ElectionInput::LocalStatus { load: NodeLoad::from_hundredths(self.loads[node_index]), state: NodeState::Active }
     }
 
     fn live_loads(&self) -> [u32; NODES] {
@@ -325,13 +325,13 @@ impl ElectionModelState {
                     };
                     self.network.insert(PrehashedArc::new(envelope));
                 }
-                ElectionEffect::AskFinding { round, node } => {
-                    let finding = if self.receives_heartbeats(node_index, index_of(node)) {
+                ElectionEffect::RequestVerdict { round, node } => {
+                    let verdict = if self.receives_heartbeats(node_index, index_of(node)) {
                         ProbeVerdict::Alive
                     } else {
                         ProbeVerdict::Gone
                     };
-                    self.feed(node_index, ElectionInput::Found { round, node, finding });
+                    self.feed(node_index, ElectionInput::Verdict { round, node, verdict });
                 }
                 ElectionEffect::Campaign { campaign, term, .. } => {
                     self.pending_campaigns[node_index] = Some(PendingCampaign { kind: campaign, term });
@@ -525,7 +525,7 @@ impl Model for ModelCheckScenario {
             CoordinatorLiveness::Alive => {}
             CoordinatorLiveness::Dead => state.crash(FIRST_COORDINATOR),
             CoordinatorLiveness::Unacknowledged => {
-                state.feed(FIRST_COORDINATOR, ElectionInput::Entries { unconfirmed: Duration::from_secs(10) });
+                state.feed(FIRST_COORDINATOR, ElectionInput::QuorumWait { duration: Duration::from_secs(10) });
             }
             CoordinatorLiveness::SendOnly => {
                 for other in 1..NODES {

@@ -138,7 +138,7 @@ mod tests {
             load: NodeLoad::from_hundredths(load),
             last_log: LogPosition { term: Term(3), length },
             state: NodeState::Active,
-            finding: ProbeVerdict::Gone,
+            verdict: ProbeVerdict::Gone,
         }
     }
 

@@ -32,7 +32,7 @@ impl LeaderProbeTally {
         let verdicts: Vec<ProbeVerdict> = standings
             .iter()
             .filter(|standing| voters.contains(&standing.member))
-            .map(|standing| standing.finding)
+            .map(|standing| standing.verdict)
             .collect();
         LeaderProbeTally {
             responded: verdicts.len(),
@@ -136,9 +136,9 @@ pub fn candidates(ranked: &[CandidateStatus], voters: &[MemberId], vacancy: Opti
 /// Whether the standing is from the coordinator that is being replaced, and says that it is still the Raft leader.
 fn is_still_leader(standing: &CandidateStatus, vacancy: Option<ElectedCoordinator>) -> bool {
     let is_old_coordinator = vacancy.is_some_and(|vacancy| vacancy.node == standing.member.node);
-    // The old coordinator's verdict (`finding`) is about itself. Once it has lost the Raft leadership, it reports
+    // The old coordinator's verdict is about itself. Once it has lost the Raft leadership, it reports
     // `Gone` or `Unknown` instead.
-    is_old_coordinator && matches!(standing.finding, ProbeVerdict::Alive | ProbeVerdict::RaftSilent)
+    is_old_coordinator && matches!(standing.verdict, ProbeVerdict::Alive | ProbeVerdict::RaftSilent)
 }
 
 /// Finds the best voter that lost to `winner` only because its log was lagging. The winner transfers leadership to that

@@ -212,7 +212,7 @@ impl Election {
         let raft_heartbeat_interval = self.settings.lease / RAFT_HEARTBEATS_PER_LEASE;
         let round_trip = self.round_trip.min(raft_heartbeat_interval);
 
-        let suspicion_timeout = self.settings.suspicion;
+        let suspicion_timeout = self.settings.heartbeat_timeout;
         let total_wait = Duration::max(2 * suspicion_timeout, 3 * round_trip);
         // One suspicion timeout has already passed by the time that the peers are suspected.
         total_wait - suspicion_timeout

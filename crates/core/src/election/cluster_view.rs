@@ -34,7 +34,7 @@ impl Election {
             load: self.load,
             disk: &self.disk,
             is_being_removed: now < self.step_down_until,
-            unacked_time: self.leader_state.as_ref().map_or(Duration::ZERO, |leader_state| leader_state.unacked_time),
+            quorum_wait: self.leader_state.as_ref().map_or(Duration::ZERO, |leader_state| leader_state.quorum_wait),
             slow_disk_delay: self.slow_disk_delay(),
             peers: peers.collect(),
         }

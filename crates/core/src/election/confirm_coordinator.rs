@@ -219,14 +219,14 @@ impl Election {
             load: self.load,
             last_log: self.raft.last_log,
             state: self.state,
-            finding: ProbeVerdict::Unknown,
+            verdict: ProbeVerdict::Unknown,
         };
         let peer_standings = self.trusted_peers().map(|report| CandidateStatus {
             member: report.member,
             load: report.load,
             last_log: report.last_log,
             state: report.state,
-            finding: ProbeVerdict::Unknown,
+            verdict: ProbeVerdict::Unknown,
         });
         candidate_ranking::sort_by_rank(
             peer_standings.chain([local_standing]).collect(),

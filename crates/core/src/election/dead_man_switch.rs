@@ -70,11 +70,10 @@ impl Election {
         let should_enable = match self.settings.strategy {
             ElectionStrategy::Raft => true,
             ElectionStrategy::Bully => {
-                let leaderless_timeout = self.settings.dead_man;
                 self.is_voter()
                     && !is_suspended
                     && self.is_participating()
-                    && self.dead_man_switch.is_leaderless_for(now, leaderless_timeout)
+                    && self.dead_man_switch.is_leaderless_for(now, self.settings.leaderless_timeout)
             }
         };
         if should_enable && self.dead_man_switch.enabled_at.is_none() {

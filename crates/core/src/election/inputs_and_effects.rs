@@ -1,7 +1,7 @@
 //! Inputs and effects of the election state machine.
 //!
 //! The node passes each event to `Election::step` as an [`ElectionInput`], and executes the [`ElectionEffect`]s that it
-//! returns. In the names below, a *hand-over* is a leadership transfer, and a *finding* is the verdict of a probe.
+//! returns.
 //!
 //! A *round* is one attempt to replace a lost coordinator, and an *incarnation* identifies a node's data directory.
 //! `mod.rs` defines the other terms, and the numbered rules such as E4.
@@ -46,7 +46,7 @@ pub enum ElectionInput {
     /// The local Raft state changed.
     Raft(RaftView),
     /// This node's current load and state.
-    Own {
+    LocalStatus {
         load: NodeLoad,
         /// A Failed node does not participate: it abandons its round and sends no responses.
         state: NodeState,
@@ -73,14 +73,14 @@ pub enum ElectionInput {
     PeerLeft(NodeId),
     /// A `StateSync` response reported this Raft-confirmed coordinator.
     Learned(ElectedCoordinator),
-    /// The probe result for [`ElectionEffect::AskFinding`].
-    Found {
+    /// The probe result for [`ElectionEffect::RequestVerdict`].
+    Verdict {
         /// The round that requested the probe.
         round: ElectionRoundId,
         /// The probed node.
         node: NodeId,
         /// The probe verdict.
-        finding: ProbeVerdict,
+        verdict: ProbeVerdict,
     },
     /// A message from a peer.
     Received {
@@ -101,15 +101,15 @@ pub enum ElectionInput {
         until: MonotonicTime,
     },
     /// Disk stall report for the Raft log.
-    Disk {
+    DiskWait {
         /// Time spent syncing since the last completed fsync. Zero if no sync is pending.
-        waits: Duration,
+        duration: Duration,
     },
     /// Replication stall report for the leader.
-    Entries {
+    QuorumWait {
         /// Time that a sent entry has waited for a quorum acknowledgment, minus an allowance for transmitting it. Zero
         /// if no entry is pending.
-        unconfirmed: Duration,
+        duration: Duration,
     },
     /// The latest round-trip time to a peer.
     RoundTrip(Duration),
@@ -143,8 +143,8 @@ impl ElectionInput {
 pub enum ElectionEffect {
     /// Send a message to one peer.
     Send { to: NodeId, message: ElectionMessage },
-    /// Probe `node` and report the verdict as [`ElectionInput::Found`] within 20 ms.
-    AskFinding {
+    /// Probe `node` and report the verdict as [`ElectionInput::Verdict`] within 20 ms.
+    RequestVerdict {
         /// The round that needs the verdict.
         round: ElectionRoundId,
         node: NodeId,

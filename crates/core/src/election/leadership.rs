@@ -20,7 +20,7 @@ pub(super) struct LeaderState {
     /// node is the only voter.
     pub quorum_ack_age: Option<Duration>,
     /// Time that an entry has waited for a quorum acknowledgment.
-    pub unacked_time: Duration,
+    pub quorum_wait: Duration,
 }
 
 impl Election {

@@ -9,7 +9,7 @@
 //!
 //! - A *leadership* is a Raft term together with its leader. A *vacancy* is a leadership that appears to be lost.
 //! - A *round* is one attempt to fill a vacancy. The node that starts it is the *initiator* (`caller` in messages).
-//! - A *verdict* (`finding` in messages) is the result of one node's probe of the coordinator, e.g. `Alive` or `Gone`.
+//! - A *verdict* is the result of one node's probe of the coordinator, e.g. `Alive` or `Gone`.
 //! - A *standing* is one node's response in a round: its load, last log position, state and verdict.
 //! - The *lease* is the time (1.2 s) after their last contact with a leader during which voters reject candidates.
 //! - An *incarnation* identifies a node's data directory. A node whose disk is wiped gets a new incarnation.
@@ -330,7 +330,7 @@ impl Election {
             input,
             ElectionInput::Heartbeat(_)
                 | ElectionInput::Learned(_)
-                | ElectionInput::Found { .. }
+                | ElectionInput::Verdict { .. }
                 | ElectionInput::Received { .. }
         );
         if needs_participation && !self.is_participating() {
@@ -340,7 +340,7 @@ impl Election {
         match input {
             ElectionInput::Tick => {}
             ElectionInput::Raft(view) => self.handle_raft_update(now, view, effects),
-            ElectionInput::Own { load, state } => self.handle_local_update(now, load, state, effects),
+            ElectionInput::LocalStatus { load, state } => self.handle_local_update(now, load, state, effects),
             ElectionInput::Suspected { node, cause } => self.suspect(now, node, cause),
             ElectionInput::Trusted { node } => {
                 self.suspected.remove(&node);
@@ -352,14 +352,14 @@ impl Election {
             ElectionInput::QuorumAckAge(age) => self.record_quorum_ack_age(age),
             ElectionInput::PeerLeft(node) => self.forget_peer(node),
             ElectionInput::Learned(leadership) => self.observe_leadership(leadership),
-            ElectionInput::Found { round, node, finding: verdict } => {
+            ElectionInput::Verdict { round, node, verdict } => {
                 self.handle_probe_verdict(now, round, node, verdict, effects);
             }
             ElectionInput::Received { from, message } => self.handle_message(now, from, message, effects),
-            ElectionInput::Disk { waits } => self.disk.record(now, waits),
-            ElectionInput::Entries { unconfirmed } => {
+            ElectionInput::DiskWait { duration } => self.disk.record(now, duration),
+            ElectionInput::QuorumWait { duration } => {
                 if let Some(leader_state) = &mut self.leader_state {
-                    leader_state.unacked_time = unconfirmed;
+                    leader_state.quorum_wait = duration;
                 }
             }
             ElectionInput::RoundTrip(round_trip) => self.round_trip = round_trip,
@@ -520,7 +520,7 @@ impl Election {
             return self.is_busy() || has_lost_quorum;
         }
         // After seconds without a coordinator, the node is no longer in a failover. It is waiting for peers to return.
-        let max_failover_time = self.settings.dead_man;
+        let max_failover_time = self.settings.leaderless_timeout;
         let is_waiting_for_peers = self.dead_man_switch.is_leaderless_for(now, max_failover_time);
         !is_waiting_for_peers
     }

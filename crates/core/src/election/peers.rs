@@ -203,8 +203,7 @@ impl Election {
     /// Whether the peer's links were reported within the last heartbeat timeout. This node reads no heartbeats
     /// during a process pause or a simulated failure, so right afterward even a healthy peer's report is out of date.
     pub(super) fn is_report_current(&self, now: MonotonicTime, node: NodeId) -> bool {
-        let heartbeat_timeout = self.settings.suspicion;
-        self.links(node).is_none_or(|links| now.since(links.received_at) < heartbeat_timeout)
+        self.links(node).is_none_or(|links| now.since(links.received_at) < self.settings.heartbeat_timeout)
     }
 
     /// Whether heartbeats pass between this node and the peer in both directions, as far as is known.
@@ -233,9 +232,8 @@ impl Election {
 
     /// Whether the node's acknowledgments started to arrive, or resumed, within the last heartbeat timeout.
     fn has_just_appeared(&self, now: MonotonicTime, node: NodeId) -> bool {
-        let heartbeat_timeout = self.settings.suspicion;
         let appeared_at = self.links(node).and_then(|links| links.acks_arriving_since);
-        appeared_at.is_some_and(|appeared_at| now.since(appeared_at) < heartbeat_timeout)
+        appeared_at.is_some_and(|appeared_at| now.since(appeared_at) < self.settings.heartbeat_timeout)
     }
 
     /// Whether the peer reaches a majority, counting itself, the nodes that it reports, and any assumed ones.

@@ -213,7 +213,7 @@ impl Election {
             return false;
         }
         let has_never_sent_heartbeat = !self.peer_reports.contains_key(&node);
-        let has_waited = now.since(round.started_at) >= self.settings.suspicion;
+        let has_waited = now.since(round.started_at) >= self.settings.heartbeat_timeout;
         self.suspects(node) || (has_never_sent_heartbeat && has_waited)
     }
 
@@ -370,7 +370,7 @@ impl Election {
         if !self.enforces(ElectionRule::AgreeOnDeath) {
             return Some(CampaignKind::AgreedDeath);
         }
-        LeaderProbeTally::from_standings(ranked, &self.raft.voters).permitted_campaign(standing.finding)
+        LeaderProbeTally::from_standings(ranked, &self.raft.voters).permitted_campaign(standing.verdict)
     }
 
     /// Handles the nominee's `Ok`. Extends the deadline by the lease, because the nominee cannot win before the lease

@@ -3,7 +3,7 @@
 //!
 //! A *vacancy* is the leadership (term and node) that the round's initiator, `round.caller`, considers lost.
 //!
-//! The *verdict* (`finding` in messages) says whether this node also finds that coordinator gone. The load is *frozen*:
+//! The *verdict* says whether this node also finds that coordinator gone. The load is *frozen*:
 //! for one round timeout, all queries about the same vacancy get the same value.
 
 use image_cloud_protocol::election::{CandidateStatus, ElectionMessage, ElectionRoundId, ProbeVerdict};
@@ -67,7 +67,7 @@ impl Election {
         self.responses.insert(round.caller, response);
         match self.local_verdict(vacancy, from.node) {
             LocalVerdict::Known(verdict) => self.send_load_response(now, round, verdict, effects),
-            LocalVerdict::NeedsProbe(node) => effects.push(ElectionEffect::AskFinding { round, node }),
+            LocalVerdict::NeedsProbe(node) => effects.push(ElectionEffect::RequestVerdict { round, node }),
         }
     }
 
@@ -137,8 +137,7 @@ impl Election {
         // arrived since the query.
         let member = self.settings.me;
         let last_log = self.raft.last_log;
-        let standing =
-            CandidateStatus { member, load: response.load, last_log, state: response.state, finding: verdict };
+        let standing = CandidateStatus { member, load: response.load, last_log, state: response.state, verdict };
         let latest = self.latest_leadership;
         let voters = self.raft.voters.clone();
         self.send(now, round.caller, ElectionMessage::LoadResponse { round, standing, latest, voters }, effects);

@@ -1,6 +1,6 @@
 //! Election settings, and the rules that mutation tests can disable.
 //!
-//! `mod.rs` defines the terms and the rules E0 to E9. In the names below, a *hand-over* is a leadership transfer.
+//! `mod.rs` defines the terms and the rules E0 to E9.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ pub struct ElectionSettings {
     /// The nodes required to bootstrap the cluster.
     pub first_start: BootstrapMode,
     /// Heartbeat timeout after which the failure detector suspects a node (150 ms).
-    pub suspicion: Duration,
+    pub heartbeat_timeout: Duration,
     /// Timeout for collecting the responses of a round (600 ms). Must exceed the round-trip time. The initiator does
     /// not wait for suspected nodes.
     pub round_timeout: Duration,
@@ -38,7 +38,7 @@ pub struct ElectionSettings {
     /// Number of retries that use `quick_retry` before the normal backoff applies (6).
     pub quick_retries: u32,
     /// Time without a confirmed leader after which Raft's native elections are enabled (3 s).
-    pub dead_man: Duration,
+    pub leaderless_timeout: Duration,
     /// How long the winner waits for the least-loaded node to catch up before keeping leadership (2 s).
     pub catch_up: Duration,
     /// Leadership transfer timeout, after which the coordinator starts a round to replace itself (800 ms).
@@ -59,7 +59,7 @@ pub struct ElectionSettings {
     pub disk_stall: Duration,
     /// Rules disabled for mutation testing in `tests/model/election_model/` and `tests/load_oscillation.rs`. Otherwise empty.
     #[doc(hidden)]
-    pub broken: Vec<ElectionRule>,
+    pub disabled_rules: Vec<ElectionRule>,
 }
 
 impl ElectionSettings {
@@ -70,7 +70,7 @@ impl ElectionSettings {
             nodes,
             strategy: ElectionStrategy::Bully,
             first_start: BootstrapMode::Everybody,
-            suspicion: Duration::from_millis(150),
+            heartbeat_timeout: Duration::from_millis(150),
             round_timeout: Duration::from_millis(600),
             nominee_timeout: Duration::from_millis(1_000),
             lease: Duration::from_millis(1_200),
@@ -78,7 +78,7 @@ impl ElectionSettings {
             jitter: Duration::from_millis(40),
             quick_retry: Duration::from_millis(3),
             quick_retries: 6,
-            dead_man: Duration::from_secs(3),
+            leaderless_timeout: Duration::from_secs(3),
             catch_up: Duration::from_secs(2),
             transfer_timeout: Duration::from_millis(800),
             prefer: Vec::new(),
@@ -87,15 +87,14 @@ impl ElectionSettings {
             transfer_hold: Duration::from_secs(30),
             transfer_cooldown: Duration::from_secs(60),
             disk_stall: Duration::from_millis(500),
-            broken: Vec::new(),
+            disabled_rules: Vec::new(),
         }
     }
 
     /// Whether `rule` is enforced. Always `true`, except in mutation tests that disable a rule to verify that the
     /// violation is detected.
     pub(super) fn enforces(&self, rule: ElectionRule) -> bool {
-        let disabled_rules = &self.broken;
-        !disabled_rules.contains(&rule)
+        !self.disabled_rules.contains(&rule)
     }
 }
 

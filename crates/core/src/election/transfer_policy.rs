@@ -128,7 +128,7 @@ pub(super) struct ClusterView<'a> {
     pub disk: &'a SyncHistory,
     pub is_being_removed: bool,
     /// How long an entry has waited for a quorum's acknowledgment.
-    pub unacked_time: Duration,
+    pub quorum_wait: Duration,
     /// The time that slow disks add to a commit. It is zero if a quorum has fast disks.
     pub slow_disk_delay: Duration,
     /// The other voters, except for suspected ones.
@@ -221,9 +221,9 @@ impl TransferPolicy {
         let quorum_timeout = view.settings.disk_stall + self.extra_quorum_timeout;
         let replication_timeout = REPLICATION_STALL_FACTOR * view.settings.disk_stall + view.slow_disk_delay;
         let has_faster_quorum = view.peers.iter().any(|peer| peer.offers_faster_quorum(view.settings));
-        if has_faster_quorum && view.unacked_time >= quorum_timeout {
+        if has_faster_quorum && view.quorum_wait >= quorum_timeout {
             Some(TransferReason::StalledQuorum)
-        } else if view.unacked_time >= replication_timeout {
+        } else if view.quorum_wait >= replication_timeout {
             Some(TransferReason::StalledReplication)
         } else {
             None

@@ -35,7 +35,7 @@ pub struct FailureDetectorSettings {
     /// The configured peers. [`FailureDetectorInput::Peers`] replaces them once there is a membership.
     pub peers: Vec<NodeId>,
     /// Initial heartbeat timeout (150 ms). A node is suspected once it is exceeded on two consecutive ticks.
-    pub suspicion: Duration,
+    pub heartbeat_timeout: Duration,
     /// Tick interval (5 ms).
     pub tick: Duration,
     /// The Raft leader is suspected after this long without an append (the leader lease, 1.2 s).
@@ -44,11 +44,11 @@ pub struct FailureDetectorSettings {
     pub probes: u32,
     /// Delay between probes (2 ms).
     pub probe_gap: Duration,
-    /// Connect timeout for one probe (10 ms). Must be less than `patience`, so that an unresponsive node is reported as
-    /// gone in time.
-    pub probe_limit: Duration,
+    /// Connect timeout for one probe (10 ms). Must be less than `verdict_timeout`, so that an unresponsive node is
+    /// reported as gone in time.
+    pub probe_timeout: Duration,
     /// Verdict timeout for an election round (15 ms). A node not shown to be gone by then is reported as alive.
-    pub patience: Duration,
+    pub verdict_timeout: Duration,
 }
 
 impl FailureDetectorSettings {
@@ -57,22 +57,14 @@ impl FailureDetectorSettings {
     pub fn new(peers: Vec<NodeId>) -> Self {
         FailureDetectorSettings {
             peers,
-            suspicion: Duration::from_millis(150),
+            heartbeat_timeout: Duration::from_millis(150),
             tick: Duration::from_millis(5),
             lease: Duration::from_millis(1_200),
             probes: 4,
             probe_gap: Duration::from_millis(2),
-            probe_limit: Duration::from_millis(10),
-            patience: Duration::from_millis(15),
+            probe_timeout: Duration::from_millis(10),
+            verdict_timeout: Duration::from_millis(15),
         }
-    }
-
-    fn heartbeat_timeout(&self) -> Duration {
-        self.suspicion
-    }
-
-    fn verdict_timeout(&self) -> Duration {
-        self.patience
     }
 }
 
@@ -106,7 +98,7 @@ pub enum FailureDetectorInput {
     /// A simulated failure of this node ended. Heartbeats missed during it are not evidence against the peers.
     Resumed,
     /// An election round requests a verdict on whether `node` is gone.
-    Asked {
+    VerdictRequested {
         /// The requesting round.
         round: ElectionRoundId,
         node: NodeId,
@@ -152,13 +144,13 @@ pub enum FailureDetectorEffect {
     },
     /// The node is no longer suspected.
     Trusted { node: NodeId },
-    /// The verdict requested by [`FailureDetectorInput::Asked`].
-    Found {
+    /// The verdict requested by [`FailureDetectorInput::VerdictRequested`].
+    Verdict {
         /// The requesting round.
         round: ElectionRoundId,
         node: NodeId,
         /// The local verdict.
-        finding: ProbeVerdict,
+        verdict: ProbeVerdict,
     },
 }
 
@@ -224,7 +216,9 @@ impl FailureDetector {
                 self.handle_probe_outcome(now, node, outcome, &mut effects);
             }
             FailureDetectorInput::Resumed => self.handle_resume(now, &mut effects),
-            FailureDetectorInput::Asked { round, node } => self.handle_verdict_request(now, round, node, &mut effects),
+            FailureDetectorInput::VerdictRequested { round, node } => {
+                self.handle_verdict_request(now, round, node, &mut effects)
+            }
             FailureDetectorInput::Peers(peers) => self.replace_peers(peers),
             FailureDetectorInput::Follows { leader } => self.follow_leader(now, leader, &mut effects),
             FailureDetectorInput::Appended => self.handle_append(now, &mut effects),
@@ -240,7 +234,7 @@ impl FailureDetector {
         if is_tick_late {
             peer.stalls.ignore_gap();
         }
-        peer.stalls.record_heartbeat(now, sent_unix_ms, self.settings.heartbeat_timeout());
+        peer.stalls.record_heartbeat(now, sent_unix_ms, self.settings.heartbeat_timeout);
     }
 
     fn expect_sparse_heartbeat(&mut self, node: NodeId, interval: Duration) {
@@ -344,7 +338,7 @@ impl FailureDetector {
     }
 
     fn probe_effect(&self, node: NodeId, delay: Duration) -> FailureDetectorEffect {
-        FailureDetectorEffect::Probe { node, after: delay, limit: self.settings.probe_limit }
+        FailureDetectorEffect::Probe { node, after: delay, limit: self.settings.probe_timeout }
     }
 
     fn handle_probe_outcome(
@@ -404,11 +398,11 @@ impl FailureDetector {
         let is_gone = have_heartbeats_stopped && !self.was_process_paused(now);
         let Some(peer) = self.peers.get_mut(&node) else {
             // There is no evidence against a node that is not monitored.
-            effects.push(FailureDetectorEffect::Found { round, node, finding: ProbeVerdict::Alive });
+            effects.push(FailureDetectorEffect::Verdict { round, node, verdict: ProbeVerdict::Alive });
             return;
         };
         if is_gone {
-            effects.push(FailureDetectorEffect::Found { round, node, finding: ProbeVerdict::Gone });
+            effects.push(FailureDetectorEffect::Verdict { round, node, verdict: ProbeVerdict::Gone });
             return;
         }
 
@@ -478,8 +472,7 @@ impl FailureDetector {
 
     /// Reports each node as alive that the probes have not shown to be gone within the verdict timeout.
     fn report_overdue_verdicts(&mut self, now: MonotonicTime, effects: &mut Vec<FailureDetectorEffect>) {
-        let overdue =
-            self.peers.iter().filter(|(_, peer)| peer.is_verdict_overdue(now, self.settings.verdict_timeout()));
+        let overdue = self.peers.iter().filter(|(_, peer)| peer.is_verdict_overdue(now, self.settings.verdict_timeout));
         let overdue_nodes: Vec<NodeId> = overdue.map(|(node, _)| *node).collect();
         for node in overdue_nodes {
             self.report_not_gone(now, node, effects);
@@ -528,7 +521,7 @@ impl FailureDetector {
         let Some(last_tick) = self.last_tick else { return false };
         let next_regular_tick = last_tick + self.settings.tick;
         let due = next_regular_tick.max(self.sleeps_until);
-        let pause_threshold = self.settings.heartbeat_timeout() / PAUSE_THRESHOLD_DIVISOR;
+        let pause_threshold = self.settings.heartbeat_timeout / PAUSE_THRESHOLD_DIVISOR;
         now.since(due) > pause_threshold
     }
 
@@ -540,7 +533,7 @@ impl FailureDetector {
     /// Whether the node's heartbeat timeout has elapsed. For a node that has never sent a heartbeat, it is measured
     /// from local startup.
     fn is_heartbeat_overdue(&self, now: MonotonicTime, node: NodeId) -> bool {
-        let base_timeout = self.settings.heartbeat_timeout();
+        let base_timeout = self.settings.heartbeat_timeout;
         let timeout = self.peers.get(&node).map_or(base_timeout, |peer| peer.stalls.timeout(now, base_timeout));
         let silent_since = self.last_heard(node).or(self.started_at);
         silent_since.is_some_and(|since| now.since(since) > timeout)

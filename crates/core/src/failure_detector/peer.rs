@@ -121,7 +121,7 @@ impl PeerLivenessState {
     pub fn report_verdict(&mut self, node: NodeId, verdict: ProbeVerdict, effects: &mut Vec<FailureDetectorEffect>) {
         self.probe_series = None;
         for pending in self.pending_rounds.values() {
-            effects.push(FailureDetectorEffect::Found { round: pending.round, node, finding: verdict });
+            effects.push(FailureDetectorEffect::Verdict { round: pending.round, node, verdict });
         }
         self.pending_rounds.clear();
     }
@@ -135,16 +135,16 @@ impl PeerLivenessState {
     pub fn deadline(&self, now: MonotonicTime, settings: &FailureDetectorSettings) -> Option<MonotonicTime> {
         let heartbeat_deadline = if self.is_presumed_running() { self.heartbeat_deadline(now, settings) } else { None };
         let verdict_deadlines =
-            self.pending_rounds.values().map(|pending| pending.requested_at + settings.verdict_timeout());
+            self.pending_rounds.values().map(|pending| pending.requested_at + settings.verdict_timeout);
         verdict_deadlines.chain(heartbeat_deadline).min()
     }
 
     fn heartbeat_deadline(&self, now: MonotonicTime, settings: &FailureDetectorSettings) -> Option<MonotonicTime> {
         match self.last_heartbeat {
-            Some(last_heartbeat) => Some(last_heartbeat + self.stalls.timeout(now, settings.heartbeat_timeout())),
+            Some(last_heartbeat) => Some(last_heartbeat + self.stalls.timeout(now, settings.heartbeat_timeout)),
             None => {
                 // The peer has to connect before its first heartbeat, so it gets at least one Raft leader lease.
-                let first_heartbeat_timeout = settings.heartbeat_timeout().max(settings.lease);
+                let first_heartbeat_timeout = settings.heartbeat_timeout.max(settings.lease);
                 self.expected_since.map(|since| since + first_heartbeat_timeout)
             }
         }

@@ -49,7 +49,7 @@ fn suspected(cause: ElectionCause) -> FailureDetectorEffect {
 }
 
 fn verdict_effect(number: u64, verdict: ProbeVerdict) -> FailureDetectorEffect {
-    FailureDetectorEffect::Found { round: round(number), node: NODE_1, finding: verdict }
+    FailureDetectorEffect::Verdict { round: round(number), node: NODE_1, verdict }
 }
 
 /// E3: a node is suspected when two consecutive ticks see more than 150 ms without a heartbeat. Its next heartbeat
@@ -77,7 +77,7 @@ fn local_pause_raises_no_suspicion() {
         "a tick that is 300 ms late raises no suspicion"
     );
     assert_eq!(
-        detector.step(ms(400), FailureDetectorInput::Asked { round: round(1), node: NODE_1 }),
+        detector.step(ms(400), FailureDetectorInput::VerdictRequested { round: round(1), node: NODE_1 }),
         [probe(0)],
         "heartbeats that arrived during the pause may still be unread"
     );
@@ -95,7 +95,10 @@ fn local_pause_raises_no_suspicion() {
 fn verdict_after_local_pause_requires_probe() {
     let mut detector = detector_with_live_peer();
     assert_eq!(run_ticks(&mut detector, 0, 100), []);
-    assert_eq!(detector.step(ms(400), FailureDetectorInput::Asked { round: round(1), node: NODE_1 }), [probe(0)]);
+    assert_eq!(
+        detector.step(ms(400), FailureDetectorInput::VerdictRequested { round: round(1), node: NODE_1 }),
+        [probe(0)]
+    );
     assert_eq!(detector.step(ms(400), FailureDetectorInput::Heard { node: NODE_1, sent_unix_ms: 400 }), []);
     assert_eq!(
         detector.step(ms(401), probe_result(PortProbeOutcome::Connected)),
@@ -145,7 +148,7 @@ fn heartbeat_overrides_earlier_refused_probe() {
 /// yields `Gone`; otherwise the verdict is `Alive` or `RaftSilent`.
 #[test]
 fn verdict_reflects_local_observations() {
-    let request_verdict = |number| FailureDetectorInput::Asked { round: round(number), node: NODE_1 };
+    let request_verdict = |number| FailureDetectorInput::VerdictRequested { round: round(number), node: NODE_1 };
     let mut detector = detector_with_live_peer();
     assert_eq!(detector.step(ms(10), request_verdict(1)), [probe(0)]);
     assert_eq!(
@@ -175,8 +178,8 @@ fn verdict_reflects_local_observations() {
         [verdict_effect(1, ProbeVerdict::RaftSilent)]
     );
 
-    let non_peer_request = FailureDetectorInput::Asked { round: round(1), node: NodeId(9) };
-    let alive = FailureDetectorEffect::Found { round: round(1), node: NodeId(9), finding: ProbeVerdict::Alive };
+    let non_peer_request = FailureDetectorInput::VerdictRequested { round: round(1), node: NodeId(9) };
+    let alive = FailureDetectorEffect::Verdict { round: round(1), node: NodeId(9), verdict: ProbeVerdict::Alive };
     assert_eq!(detector.step(ms(303), non_peer_request), [alive]);
 }
 
@@ -186,7 +189,10 @@ fn verdict_reflects_local_observations() {
 fn verdict_timeout_reports_alive() {
     let mut detector = detector_with_live_peer();
     assert_eq!(run_ticks(&mut detector, 0, 20), []);
-    assert_eq!(detector.step(ms(20), FailureDetectorInput::Asked { round: round(1), node: NODE_1 }), [probe(0)]);
+    assert_eq!(
+        detector.step(ms(20), FailureDetectorInput::VerdictRequested { round: round(1), node: NODE_1 }),
+        [probe(0)]
+    );
     assert_eq!(run_ticks(&mut detector, 20, 60), [(35, verdict_effect(1, ProbeVerdict::Alive))]);
 }
 
@@ -257,7 +263,7 @@ fn peer_is_not_suspected_before_first_heartbeat() {
     let mut detector = FailureDetector::new(settings(vec![NODE_1]));
     assert_eq!(run_ticks(&mut detector, 0, 1000), []);
     assert_eq!(detector.step(ms(1001), FailureDetectorInput::Closed { node: NODE_1 }), []);
-    let request_verdict = |number| FailureDetectorInput::Asked { round: round(number), node: NODE_1 };
+    let request_verdict = |number| FailureDetectorInput::VerdictRequested { round: round(number), node: NODE_1 };
     assert_eq!(detector.step(ms(1002), request_verdict(1)), [probe(0)]);
     assert_eq!(
         detector.step(ms(1003), probe_result(PortProbeOutcome::Refused)),
@@ -287,7 +293,7 @@ fn non_peers_are_ignored() {
 #[test]
 fn probe_timeout_is_shorter_than_verdict_timeout() {
     let settings = settings(vec![NODE_1]);
-    assert!(settings.probe_limit < settings.patience, "{settings:?}");
+    assert!(settings.probe_timeout < settings.verdict_timeout, "{settings:?}");
 }
 
 /// Delivers heartbeats from node 1, given as arrival and send times, with ticks in between unless `is_paused`. Returns
@@ -334,7 +340,10 @@ fn raised_timeout_decays_over_ten_minutes() {
 fn raised_timeout_applies_to_verdicts_but_not_to_refused_connections() {
     let (mut detector, now) = detector_after(&[(0, 0), (220, 20)], false);
     assert_eq!(run_ticks(&mut detector, now, 440), []);
-    assert_eq!(detector.step(ms(440), FailureDetectorInput::Asked { round: round(1), node: NODE_1 }), [probe(0)]);
+    assert_eq!(
+        detector.step(ms(440), FailureDetectorInput::VerdictRequested { round: round(1), node: NODE_1 }),
+        [probe(0)]
+    );
     let verdict = detector.step(ms(440), probe_result(PortProbeOutcome::NoResponse));
     assert_eq!(verdict, [verdict_effect(1, ProbeVerdict::Alive)]);
     detector.step(ms(440), FailureDetectorInput::Closed { node: NODE_1 });
@@ -345,7 +354,7 @@ fn raised_timeout_applies_to_verdicts_but_not_to_refused_connections() {
 #[test]
 fn rounds_share_a_probe_until_the_connection_closes() {
     let mut detector = detector_with_live_peer();
-    let ask = |number| FailureDetectorInput::Asked { round: round(number), node: NODE_1 };
+    let ask = |number| FailureDetectorInput::VerdictRequested { round: round(number), node: NODE_1 };
     assert_eq!(detector.step(ms(1), ask(1)), [probe(0)]);
     let connected = probe_result(PortProbeOutcome::Connected);
     assert_eq!(detector.step(ms(2), connected), [verdict_effect(1, ProbeVerdict::Alive)]);

@@ -27,7 +27,8 @@ pub struct Snapshot {
     pub cluster_id: Option<ClusterId>,
     pub elections: VecDeque<ElectionResult>,
     pub ledger: Ledger,
-    pub removed: VecDeque<MemberId>,
+    #[serde(rename = "removed")]
+    pub removed_members: VecDeque<MemberId>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -46,13 +47,14 @@ struct FormatV8 {
     key_resets: UserKeyResetTable,
 }
 
-/// Some snapshots of version 9 end here.
+/// Version 9 as it was first written, before it had the tables of uploads and tombstones.
 #[derive(Serialize, Deserialize)]
 struct ShortFormatV9 {
     v8: FormatV8,
     withdrawals: WithdrawnBlobTable,
 }
 
+/// Also the format of versions 10 to 12.
 #[derive(Serialize, Deserialize)]
 struct FormatV9 {
     short: ShortFormatV9,
@@ -75,6 +77,7 @@ struct FormatV14 {
 impl Snapshot {
     /// Serializes the snapshot in the format of its ledger's cluster version.
     pub fn encode<S: Serializer>(self, serializer: S) -> Result<S::Ok, S::Error> {
+        // The tables are persistent maps, so the clones share their memory.
         let Ledger { version, inbox, share_links, users, withdrawals, uploads, images, write_history, owners, .. } =
             self.ledger.clone();
         let offer_blobs = inbox.offer_blobs.clone();

@@ -1,8 +1,5 @@
 //! The settings of a run, as recorded in `run.json` and `report.json`.
 //!
-//! `core::primitive::str` is plain `str`. The long spelling keeps serde from trying to borrow such a field from its
-//! input, which does not live for `'static`.
-//!
 //! An *attached* cluster is one that was already running (`--attach`). A *timed* run has a `--duration` instead of a
 //! number of requests.
 

@@ -15,8 +15,8 @@ use crate::record::command::RunCommand;
 /// The options that concern only this machine.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct LocalOptions {
-    /// The paths, in the order in which [`DemoArguments::local_options`] lists them. They are not `PathBuf`s, which fail to
-    /// serialize if they are not UTF-8.
+    /// The paths, in the order in which [`DemoArguments::local_options`] lists them. They are not `PathBuf`s, which
+    /// fail to serialize if they are not UTF-8.
     paths: [Option<OsString>; 6],
     attach: Vec<String>,
     team: Option<String>,
@@ -27,12 +27,12 @@ pub(crate) struct LocalOptions {
 }
 
 impl DemoArguments {
-    /// Returns the shared part of the spec, keyed by option ID.
+    /// Returns the shared part of the arguments, keyed by option ID.
     pub fn shared_options(&self) -> Map<String, Value> {
         if let Ok(Value::Object(fields)) = serde_json::to_value(self) { fields } else { Map::new() }
     }
 
-    /// Returns the part of the spec that concerns only this machine.
+    /// Returns the part of the arguments that concerns only this machine.
     pub fn local_options(&self) -> LocalOptions {
         let arguments = self.clone();
         let cover = arguments.configured.jobs.cover;
@@ -49,8 +49,8 @@ impl DemoArguments {
         }
     }
 
-    /// Reassembles a spec from its two parts. Such a run belongs to a sweep or assists another machine, so it has no
-    /// live page and exits after its report.
+    /// Reassembles the arguments from their two parts. Such a run belongs to a sweep or assists another machine, so it
+    /// has no live page and exits after its report.
     pub fn from_parts(shared: Map<String, Value>, local: LocalOptions) -> Result<DemoArguments, SetupError> {
         let mut arguments: DemoArguments = serde_json::from_value(shared.into()).map_err(|error| {
             SetupError::Usage(format!(

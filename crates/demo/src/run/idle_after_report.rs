@@ -17,7 +17,8 @@ use crate::console::terminal;
 use crate::format::{format_latency, format_value, seconds_since, wrap_text};
 use crate::run::arguments::FailureInjectionMode;
 use crate::run::client_command::status_command;
-use crate::run::idle_load::{renew_loads, send_light_traffic, simulated_loads};
+use crate::run::idle_load::{renew_loads, send_light_traffic};
+use crate::run::node_conditions::simulated_loads;
 use crate::run::scenario_driver::{POLL_INTERVAL, build_observation, execute_command};
 use crate::run::setup::PreparedLoadTest;
 
@@ -131,7 +132,8 @@ async fn execute_and_record(prepared: &PreparedLoadTest, node_stdins: Option<&St
 }
 
 fn format_simulated_loads(prepared: &PreparedLoadTest) -> String {
-    let loads: Vec<_> = simulated_loads(prepared).iter().map(|(node, load)| format!("node {node} +{load}")).collect();
+    let loads: Vec<_> =
+        simulated_loads(&prepared.observer).iter().map(|(node, load)| format!("node {node} +{load}")).collect();
     if loads.is_empty() { "none".to_owned() } else { loads.join(", ") }
 }
 

@@ -4,7 +4,6 @@
 //! a different *added load*, an artificial amount on top of its measured load. A trickle of real jobs feeds the
 //! dashboard's charts.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use image_cloud_base::time::now;
@@ -35,19 +34,6 @@ fn planned_load(node: NodeId, nodes: usize) -> NodeLoad {
     let highest_rank = (nodes - 1).max(1);
     let above_minimum = (MAX_ADDED_LOAD - MIN_ADDED_LOAD) * rank as f64 / highest_rank as f64;
     NodeLoad::from(MIN_ADDED_LOAD + above_minimum)
-}
-
-/// Returns the sum of each reachable node's `--simulated-load` and added load. Nodes with neither are left out.
-pub(super) fn simulated_loads(prepared: &PreparedLoadTest) -> BTreeMap<NodeId, NodeLoad> {
-    let mut loads = BTreeMap::new();
-    for status in prepared.observer.statuses() {
-        let Some(parts) = status.load_parts else { continue };
-        let hundredths = parts.simulated.hundredths().saturating_add(parts.added.hundredths());
-        if hundredths > 0 {
-            loads.insert(status.node, NodeLoad::from_hundredths(hundredths));
-        }
-    }
-    loads
 }
 
 /// Gives each node its planned load whenever it has no added load: at first, after a restart, and after an expiry.

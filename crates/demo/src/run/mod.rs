@@ -64,7 +64,7 @@ pub(crate) struct FinishedRun {
 impl FinishedRun {
     /// Sends the load, and records it in the run directory in place of any earlier run. `manifest` comes from
     /// [`prepare_run`].
-    pub async fn record(
+    pub async fn send_and_record(
         mut manifest: RunManifest,
         prepared: &mut PreparedLoadTest,
         signals: &ShutdownSignalWatcher,
@@ -72,7 +72,7 @@ impl FinishedRun {
     ) -> Result<Self> {
         manifest.details.get_or_insert_default().nodes_kept_down = down.nodes();
         if prepared.own.is_none() {
-            manifest.simulated_loads = idle_load::simulated_loads(prepared);
+            manifest.simulated_loads = node_conditions::simulated_loads(&prepared.observer);
         }
         // The demo's own nodes are already writing their logs to the directory.
         let node_logs_to_keep = if prepared.own.is_some() { prepared.run.nodes } else { 0 };
@@ -137,7 +137,7 @@ pub(crate) async fn run(arguments: &DemoArguments, signals: &ShutdownSignalWatch
     };
 
     announce_replacement(&prepared.directory, &prepared);
-    let finished = FinishedRun::record(manifest, &mut prepared, signals, down).await?;
+    let finished = FinishedRun::send_and_record(manifest, &mut prepared, signals, down).await?;
     let interrupted_by = finished.interrupted_by;
     let all_recovered = finished.all_recovered;
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use image_cloud_base::cli::variants;
 use image_cloud_client::observe::describe_events::format_nodes;
-use image_cloud_protocol::id::NodeId;
+use image_cloud_protocol::id::{NodeId, NodeLoad};
 use image_cloud_protocol::reported_settings::{CURRENT_BUILD, DEBUG_BUILD, RELEASE_BUILD, ReportedSettings};
 
 use super::arguments::FailureInjectionMode;
@@ -98,6 +98,19 @@ fn build_warning(reported: &SettingsByNode, demo_build: &str) -> Option<String> 
         "the results are those of a slow debug build on {}; hint: build the nodes with --release, and restart them",
         format_nodes(&nodes)
     ))
+}
+
+/// Returns the sum of each reachable node's `--simulated-load` and added load. Nodes with neither are left out.
+pub(super) fn simulated_loads(observer: &DemoClusterObserver) -> BTreeMap<NodeId, NodeLoad> {
+    let mut loads = BTreeMap::new();
+    for status in observer.statuses() {
+        let Some(parts) = status.load_parts else { continue };
+        let hundredths = parts.simulated.hundredths().saturating_add(parts.added.hundredths());
+        if hundredths > 0 {
+            loads.insert(status.node, NodeLoad::from_hundredths(hundredths));
+        }
+    }
+    loads
 }
 
 #[cfg(test)]

@@ -31,7 +31,7 @@ use crate::run::setup::{PreparedLoadTest, SetupError, prepare_run};
 /// How long to wait for the next run of a sweep.
 const NEXT_RUN_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Assists in one run or sweep, and returns the exit code. `own_spec` has this machine's options.
+/// Assists in one run or sweep, and returns the exit code. `own_arguments` has this machine's options.
 pub async fn assist(own_arguments: &DemoArguments, signals: &ShutdownSignalWatcher) -> Result<u8> {
     let team = own_arguments.team.as_ref();
     let board = match signals.run_until_interrupted(Board::connect(&own_arguments.resolve()?, team)).await {
@@ -253,7 +253,7 @@ impl Assistant {
             };
         // Remember where the lead collects the records. If the lead is lost later, the error's hint needs that path.
         let lead_directory = printable(&self.lead_state().unwrap_or_default().parts);
-        let finished = FinishedRun::record(manifest, &mut prepared, &stop, nodes_down).await?;
+        let finished = FinishedRun::send_and_record(manifest, &mut prepared, &stop, nodes_down).await?;
         prepared.progress.end();
         // The records can be delivered only if they were written to disk.
         finished.write_result?;

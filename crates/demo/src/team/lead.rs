@@ -150,7 +150,7 @@ impl Lead {
     ) -> Result<Option<CollectedRecords>> {
         let Ok(started) = signals.run_until_interrupted(self.start(arguments)).await else { return Ok(None) };
         let (mut prepared, manifest, nodes_down) = started?;
-        let own = FinishedRun::record(manifest, &mut prepared, signals, nodes_down).await?;
+        let own = FinishedRun::send_and_record(manifest, &mut prepared, signals, nodes_down).await?;
         prepared.progress.end();
 
         // The load may have delayed the assistants' posts, so restart the timeout after which they count as lost.

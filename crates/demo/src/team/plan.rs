@@ -44,7 +44,8 @@ impl Plan {
         }
     }
 
-    /// Returns the run of the machine at `index`, where the lead is at 0. `own_spec` is that machine's command line.
+    /// Returns the run of the machine at `index`, where the lead is at 0. `own_arguments` is that machine's command
+    /// line.
     pub fn arguments_for(&self, own_arguments: &DemoArguments, index: u32) -> Result<DemoArguments, SetupError> {
         let mut arguments = DemoArguments::from_parts(self.spec.clone(), own_arguments.local_options())?;
         // Even if the plan is inconsistent, the number of machines must include the one at `index`.

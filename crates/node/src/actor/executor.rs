@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use image_cloud_core::election::{ElectionEffect, ElectionInput, RaftElectionToggle};
 use image_cloud_core::failure_detector::{FailureDetectorEffect, FailureDetectorInput, PortProbeOutcome};
 use image_cloud_core::failure_injection::FailureInjectorEffect;
-use image_cloud_core::node_lifecycle::{NodeRecoveryEffect, NodeRecoveryInput};
+use image_cloud_core::node_lifecycle::{NodeLifecycleEffect, NodeLifecycleInput};
 use image_cloud_protocol::election::{CampaignKind, ElectionMessage};
 use image_cloud_protocol::id::{MemberId, NodeId, Term};
 use image_cloud_protocol::membership::MemberAddresses;
@@ -59,23 +59,23 @@ pub trait NodeHost {
 pub fn execute(host: &impl NodeHost, effect: &NodeCoreEffect) {
     match *effect {
         NodeCoreEffect::Election(ref effect) => execute_election(host, effect),
-        NodeCoreEffect::Liveness(FailureDetectorEffect::Probe { node, after: delay, limit: timeout }) => {
+        NodeCoreEffect::Detector(FailureDetectorEffect::Probe { node, after: delay, limit: timeout }) => {
             start_probe(host, node, delay, timeout);
         }
-        NodeCoreEffect::Recovery(NodeRecoveryEffect::AskStateSync { peer, applied, limit: timeout }) => {
+        NodeCoreEffect::Lifecycle(NodeLifecycleEffect::AskStateSync { peer, applied, limit: timeout }) => {
             let request = StateSync { node: host.raft().me().node, applied };
             let pending_response = host.sync_state(peer, request, timeout);
             host.spawn(Box::pin(async move {
                 let response = pending_response.await?;
-                Some(NodeRecoveryInput::Synced(response).into())
+                Some(NodeLifecycleInput::Synced(response).into())
             }));
         }
-        NodeCoreEffect::Recovery(NodeRecoveryEffect::ProveLeadership) => propose(host, RaftCommand::ProveLeadership),
-        NodeCoreEffect::Recovery(NodeRecoveryEffect::StateChanged { to: NodeState::Failed, .. }) => {
+        NodeCoreEffect::Lifecycle(NodeLifecycleEffect::ProveLeadership) => propose(host, RaftCommand::ProveLeadership),
+        NodeCoreEffect::Lifecycle(NodeLifecycleEffect::StateChanged { to: NodeState::Failed, .. }) => {
             host.set_failed(true);
         }
-        NodeCoreEffect::Failure(FailureInjectorEffect::Recover) => host.set_failed(false),
-        NodeCoreEffect::Liveness(_) | NodeCoreEffect::Recovery(_) | NodeCoreEffect::Failure(_) => {}
+        NodeCoreEffect::Injector(FailureInjectorEffect::Recover) => host.set_failed(false),
+        NodeCoreEffect::Detector(_) | NodeCoreEffect::Lifecycle(_) | NodeCoreEffect::Injector(_) => {}
     }
 }
 
@@ -129,7 +129,7 @@ fn execute_election(host: &impl NodeHost, effect: &ElectionEffect) {
         // Native elections are Raft's own, which serve as a fallback.
         ElectionEffect::NativeElections(toggle) => host.raft().set_native_elections(toggle == RaftElectionToggle::On),
         // The core handles these effects itself, or the caller only reports them.
-        ElectionEffect::AskFinding { .. }
+        ElectionEffect::RequestVerdict { .. }
         | ElectionEffect::CoordinatorConfirmed(_)
         | ElectionEffect::CoordinatorLost
         | ElectionEffect::Transferred { .. }
@@ -186,7 +186,7 @@ fn advertised_addresses(
 
 /// Returns what the node reports about itself, to clients and in its heartbeats.
 pub fn leadership_view(core: &NodeCore) -> NodeLeadershipView {
-    NodeLeadershipView { state: core.recovery.state(), term: core.raft.term, coordinator: core.election.coordinator() }
+    NodeLeadershipView { state: core.lifecycle.state(), term: core.raft.term, coordinator: core.election.coordinator() }
 }
 
 /// Reads what a tick needs to know about Raft. `disk_wait` is the duration of the fsync in progress.

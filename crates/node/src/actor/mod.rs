@@ -19,7 +19,7 @@ use image_cloud_base::time;
 use image_cloud_base::timer::sleep_until;
 use image_cloud_core::election::{ElectionEffect, ElectionInput, ElectionPhase, RaftView};
 use image_cloud_core::membership::Membership;
-use image_cloud_core::node_lifecycle::NodeRecoveryInput;
+use image_cloud_core::node_lifecycle::NodeLifecycleInput;
 use image_cloud_protocol::election::ElectionMessage;
 use image_cloud_protocol::event::NodeEventKind;
 use image_cloud_protocol::id::NodeId;
@@ -101,7 +101,7 @@ impl Actor for NodeActor {
         if stored_view.voters.is_empty() {
             // A new node must know that its log is empty, or after a slow startup its first tick would make it Active.
             let overwritten = self.raft.group().overwritten_entries();
-            self.core.step(time::now(), NodeRecoveryInput::Log { length: stored_view.last_log.length, overwritten });
+            self.core.step(time::now(), NodeLifecycleInput::Log { length: stored_view.last_log.length, overwritten });
         } else {
             self.handle(RaftChanged(stored_view), context);
         }
@@ -223,7 +223,7 @@ impl NodeActor {
     /// Publishes the node's state, term and coordinator to the other threads.
     fn publish_view(&self) {
         // For elections, a node counts as Recovering until it has synced its state, even if it already accepts jobs.
-        let is_syncing = self.core.recovery.state_for_elections() == NodeState::Recovering;
+        let is_syncing = self.core.lifecycle.state_for_elections() == NodeState::Recovering;
         self.shared.is_syncing.store(is_syncing, Ordering::Relaxed);
         self.shared.publish(executor::leadership_view(&self.core));
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use image_cloud_core::election::ElectionEffect;
 use image_cloud_core::failure_detector::FailureDetectorEffect;
-use image_cloud_core::node_lifecycle::NodeRecoveryEffect;
+use image_cloud_core::node_lifecycle::NodeLifecycleEffect;
 use image_cloud_protocol::address::HostAndPort;
 use image_cloud_protocol::election::{ElectionCause, ElectionResult};
 use image_cloud_protocol::id::{NodeId, Term};
@@ -50,8 +50,8 @@ impl Narrator {
     pub fn on_effect(&mut self, core: &NodeCore, effect: &NodeCoreEffect) -> Option<String> {
         match effect {
             NodeCoreEffect::Election(ElectionEffect::Decided(result)) => self.on_election(result),
-            NodeCoreEffect::Liveness(FailureDetectorEffect::Suspected { node, cause }) => {
-                let has_ever_responded = core.liveness.last_heard(*node).is_some();
+            NodeCoreEffect::Detector(FailureDetectorEffect::Suspected { node, cause }) => {
+                let has_ever_responded = core.detector.last_heard(*node).is_some();
                 if !has_ever_responded {
                     return None;
                 }
@@ -60,9 +60,9 @@ impl Narrator {
                     if *cause == ElectionCause::ConnectionRefused { "has exited" } else { "stopped responding" };
                 Some(format!("node {node} {symptom}{role}"))
             }
-            NodeCoreEffect::Recovery(NodeRecoveryEffect::StateChanged { to: NodeState::Active, .. }) => {
+            NodeCoreEffect::Lifecycle(NodeLifecycleEffect::StateChanged { to: NodeState::Active, .. }) => {
                 // An Active node accepts jobs, but elections count it as Active only once it has synced its state.
-                let has_synced = core.recovery.state_for_elections() == NodeState::Active;
+                let has_synced = core.lifecycle.state_for_elections() == NodeState::Active;
                 if has_synced {
                     return None;
                 }
@@ -101,7 +101,7 @@ impl Narrator {
                 return None;
             }
             // After a restart, the log names a coordinator that may be gone, so wait for its first heartbeat.
-            if core.liveness.last_heard(elected.node).is_some() {
+            if core.detector.last_heard(elected.node).is_some() {
                 return Some(format!("node {} is the coordinator in term {}", elected.node, elected.term));
             }
         }

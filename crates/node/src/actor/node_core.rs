@@ -13,7 +13,6 @@
 //! announcement needs a response instead of effects, so it goes to [`NodeCore::place_jobs`].
 //!
 //! A *tick* is a run of the node's timer. The *coordinator* is the elected node, once Raft confirms it as the leader.
-//! In names, *liveness* is the failure detector, and *failure* is the injector of simulated failures.
 //!
 //! A node that is replaced keeps its [`NodeId`], but becomes a new *incarnation* with a different [`MemberId`].
 
@@ -33,7 +32,7 @@ use image_cloud_core::election::{self, Election, RaftView};
 use image_cloud_core::failure_detector::{self, FailureDetector, FailureDetectorInput};
 use image_cloud_core::failure_injection::{self, FailureInjector};
 use image_cloud_core::job_placement::{self, NodeLoadTable};
-use image_cloud_core::node_lifecycle::{self, NodeRecovery};
+use image_cloud_core::node_lifecycle::{self, NodeLifecycle};
 use image_cloud_protocol::address::HostAndPort;
 use image_cloud_protocol::election::{CandidateStatus, ElectionResult};
 use image_cloud_protocol::id::{MemberId, NodeId, NodeLoad, Term};
@@ -52,13 +51,13 @@ pub struct NodeCore {
     /// Decides which node is the coordinator.
     pub election: Election,
     /// Decides which peers are suspected of failure.
-    pub(crate) liveness: FailureDetector,
+    pub(crate) detector: FailureDetector,
     /// Decides which node runs a job.
     pub(crate) placement: NodeLoadTable,
     /// Decides this node's state, e.g. when it has caught up and becomes Active.
-    pub recovery: NodeRecovery,
+    pub lifecycle: NodeLifecycle,
     /// Decides when this node simulates a failure.
-    pub(crate) failures: FailureInjector,
+    pub(crate) injector: FailureInjector,
     pub peers: KnownPeers,
     /// The most recently reported Raft state.
     pub raft: RaftView,
@@ -83,8 +82,8 @@ pub struct NodeCore {
 /// Settings for all state machines.
 pub struct NodeCoreSettings {
     pub election: election::ElectionSettings,
-    pub liveness: failure_detector::FailureDetectorSettings,
-    pub recovery: node_lifecycle::NodeRecoverySettings,
+    pub detector: failure_detector::FailureDetectorSettings,
+    pub recovery: node_lifecycle::NodeLifecycleSettings,
     pub failures: failure_injection::FailureInjectorSettings,
     /// The configured nodes and their HTTP addresses.
     pub configured: BTreeMap<NodeId, HostAndPort>,
@@ -95,16 +94,16 @@ impl NodeCore {
         // The failure injector must not draw the same random numbers as the election.
         let failure_seed = seed.wrapping_add(1);
         NodeCore {
-            schedule: tick_schedule::TickSchedule::new(settings.liveness.tick),
+            schedule: tick_schedule::TickSchedule::new(settings.detector.tick),
             member: settings.election.me,
             state_at_last_tick: NodeState::Recovering,
             load_at_last_tick: NodeLoad::default(),
             peers: KnownPeers::new(settings.election.me.node, settings.configured),
             election: Election::new(settings.election, seed),
-            liveness: FailureDetector::new(settings.liveness),
+            detector: FailureDetector::new(settings.detector),
             placement: NodeLoadTable::new(job_placement::JobPlacementSettings::default()),
-            recovery: NodeRecovery::new(settings.recovery, now),
-            failures: FailureInjector::new(settings.failures, failure_seed, now),
+            lifecycle: NodeLifecycle::new(settings.recovery, now),
+            injector: FailureInjector::new(settings.failures, failure_seed, now),
             raft: RaftView::default(),
             last_append: None,
             load_parts: BTreeMap::new(),
@@ -116,7 +115,7 @@ impl NodeCore {
 
     /// Whether this node is in a simulated failure.
     pub fn has_failed(&self) -> bool {
-        self.recovery.state() == NodeState::Failed
+        self.lifecycle.state() == NodeState::Failed
     }
 
     /// Whether this node is the leader and has applied an entry from its own term.
@@ -131,7 +130,7 @@ impl NodeCore {
     pub fn sync_state(&self) -> StateSyncResponse {
         StateSyncResponse {
             node: self.peers.me(),
-            active: self.recovery.state_for_elections() == NodeState::Active,
+            active: self.lifecycle.state_for_elections() == NodeState::Active,
             coordinator: self.election.coordinator(),
             placements: self.placement.entries(),
             commit: self.raft.commit,
@@ -161,19 +160,19 @@ impl NodeCore {
     pub fn schedule_tick(&mut self, now: MonotonicTime) -> Option<MonotonicTime> {
         let deadline = self.earliest_deadline(now);
         let due = self.schedule.update(now, deadline)?;
-        self.liveness.step(now, FailureDetectorInput::Sleeping { until: due });
+        self.detector.step(now, FailureDetectorInput::Sleeping { until: due });
         Some(due)
     }
 
     /// Returns the earliest time at which a state machine needs a tick.
     fn earliest_deadline(&self, now: MonotonicTime) -> Option<MonotonicTime> {
         // The election needs a tick immediately to learn this node's new state, or to advance a change of coordinator.
-        let has_state_changed = self.state_at_last_tick != self.recovery.state_for_elections();
+        let has_state_changed = self.state_at_last_tick != self.lifecycle.state_for_elections();
         let is_in_transition = has_state_changed || self.election.is_changing_coordinator(now);
         let election_deadline = if is_in_transition { Some(now) } else { None };
-        let liveness_deadline = if self.has_failed() { None } else { self.liveness.deadline(now) };
+        let liveness_deadline = if self.has_failed() { None } else { self.detector.deadline(now) };
 
-        let deadlines = [election_deadline, liveness_deadline, self.failures.deadline(), self.recovery.deadline(now)];
+        let deadlines = [election_deadline, liveness_deadline, self.injector.deadline(), self.lifecycle.deadline(now)];
         deadlines.into_iter().flatten().min()
     }
 

@@ -103,7 +103,7 @@ impl Handler<GetStatus> for NodeActor {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             level: self.raft.cluster_version(),
             newest_level: max_supported_version(),
-            state: self.core.recovery.state(),
+            state: self.core.lifecycle.state(),
             stands_by: false,
             is_outsider: self.core.election.is_excluded(),
             old_copy: self.peers.membership_status().borrow().stale_data(),

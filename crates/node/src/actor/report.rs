@@ -7,7 +7,7 @@ use image_cloud_base::terminal::StandardStream;
 use image_cloud_base::time::now;
 use image_cloud_core::election::{ElectionEffect, RaftElectionToggle};
 use image_cloud_core::failure_detector::FailureDetectorEffect;
-use image_cloud_core::node_lifecycle::NodeRecoveryEffect;
+use image_cloud_core::node_lifecycle::NodeLifecycleEffect;
 use image_cloud_protocol::election::{CampaignKind, ElectionResult};
 use image_cloud_protocol::event::NodeEventKind;
 use image_cloud_protocol::id::NodeId;
@@ -30,23 +30,23 @@ impl NodeActor {
                     self.report_election(effect);
                 }
             }
-            NodeCoreEffect::Liveness(FailureDetectorEffect::Suspected { node, cause }) => match previous_coordinator {
+            NodeCoreEffect::Detector(FailureDetectorEffect::Suspected { node, cause }) => match previous_coordinator {
                 Some(coordinator) if coordinator.node == node => {
                     shared.record(Level::Warn, NodeEventKind::Suspected { coordinator, why: cause.to_string() });
                 }
                 _ => detail!(Warn, "node {node_id}: node {node} is suspected to have failed: {cause}"),
             },
-            NodeCoreEffect::Liveness(FailureDetectorEffect::Trusted { node }) => {
+            NodeCoreEffect::Detector(FailureDetectorEffect::Trusted { node }) => {
                 log::info!("node {node_id}: node {node} is reachable");
             }
-            NodeCoreEffect::Recovery(NodeRecoveryEffect::StateChanged { from, to, why }) => {
+            NodeCoreEffect::Lifecycle(NodeLifecycleEffect::StateChanged { from, to, why }) => {
                 shared.record(Level::Info, NodeEventKind::StateChanged { from, to, why });
             }
-            NodeCoreEffect::Recovery(NodeRecoveryEffect::Recovered { from, entries, took }) => {
+            NodeCoreEffect::Lifecycle(NodeLifecycleEffect::Recovered { from, entries, took }) => {
                 let took_ms = took.as_millis() as u64;
                 shared.record(Level::Info, NodeEventKind::Recovered { from, entries, took_ms });
             }
-            NodeCoreEffect::Liveness(_) | NodeCoreEffect::Recovery(_) | NodeCoreEffect::Failure(_) => {}
+            NodeCoreEffect::Detector(_) | NodeCoreEffect::Lifecycle(_) | NodeCoreEffect::Injector(_) => {}
         }
     }
 
@@ -103,7 +103,7 @@ impl NodeActor {
             ElectionEffect::Waiting { missing } => self.report_bootstrap_wait(&missing),
             ElectionEffect::Send { .. }
             | ElectionEffect::Campaign { .. }
-            | ElectionEffect::AskFinding { .. }
+            | ElectionEffect::RequestVerdict { .. }
             | ElectionEffect::CoordinatorLost => {}
         }
     }

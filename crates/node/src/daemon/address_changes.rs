@@ -94,8 +94,8 @@ impl AddressTracker {
             let advertised =
                 if member == shared.member { Some(shared.addresses.clone()) } else { peers.verified_addresses(member) };
             let Some(advertised) = advertised else { continue };
-            // Ignore wildcard addresses and changes between loopback and non-loopback: other members may be unable to reach
-            // the new address.
+            // Ignore wildcard addresses and changes between loopback and non-loopback: other members may be unable to
+            // reach the new address.
             let has_same_scope = advertised.http.is_loopback() == recorded.http.is_loopback();
             let is_routable = !advertised.http.is_unspecified() && has_same_scope;
             if is_routable && !recorded.has_same_addresses(&advertised) {

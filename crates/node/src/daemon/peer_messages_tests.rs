@@ -51,7 +51,7 @@ async fn check_refused_campaign(handler: &InboundPeerHandler) {
         load: NodeLoad::from(1e6),
         last_log: LogPosition::default(),
         state: NodeState::Recovering,
-        finding: ProbeVerdict::Unknown,
+        verdict: ProbeVerdict::Unknown,
     };
     let response = ElectionMessage::LoadResponse { round: FIRST_ROUND, standing, latest: None, voters: Vec::new() };
     let why = format!("node {PEER} has not advertised its addresses");

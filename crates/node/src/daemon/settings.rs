@@ -96,7 +96,7 @@ pub fn core_settings(options: &NodeOptions, member: MemberId, configured_nodes: 
     let config = &options.config;
     NodeCoreSettings {
         election: election_settings(options, member),
-        liveness: failure_detector_settings(config, member.node),
+        detector: failure_detector_settings(config, member.node),
         recovery: recovery_settings(config, member.node),
         failures: failure_injector_settings(config),
         configured: configured_nodes.iter().map(|node| (node.id, node.http.clone())).collect(),
@@ -115,12 +115,12 @@ fn election_settings(options: &NodeOptions, member: MemberId) -> election::Elect
             ElectionStrategyName::Raft => ElectionStrategy::Raft,
         },
         first_start: options.first_start,
-        suspicion: Duration::from_millis(election_config.suspicion_ms),
+        heartbeat_timeout: Duration::from_millis(election_config.suspicion_ms),
         round_timeout: Duration::from_millis(election_config.round_timeout_ms),
         nominee_timeout: Duration::from_millis(election_config.nominee_timeout_ms),
         lease: lease(election_config),
         back_off: Duration::from_millis(election_config.back_off_ms),
-        dead_man: fallback_timeout,
+        leaderless_timeout: fallback_timeout,
         transfer_timeout: leadership_transfer_timeout,
         prefer: election_config.prefer.clone(),
         transfer_margin: NodeLoad::from(election_config.transfer_margin),
@@ -141,7 +141,7 @@ fn failure_detector_settings(config: &ClusterConfig, node_id: NodeId) -> failure
     let election_config = &config.election;
     let peers = config.nodes.iter().map(|node| node.id).filter(|node| *node != node_id).collect();
     failure_detector::FailureDetectorSettings {
-        suspicion: Duration::from_millis(election_config.suspicion_ms),
+        heartbeat_timeout: Duration::from_millis(election_config.suspicion_ms),
         lease: lease(election_config),
         tick: Duration::from_millis(election_config.tick_ms),
         ..failure_detector::FailureDetectorSettings::new(peers)
@@ -159,11 +159,11 @@ fn failure_injector_settings(config: &ClusterConfig) -> failure_injection::Failu
     }
 }
 
-fn recovery_settings(config: &ClusterConfig, node_id: NodeId) -> node_lifecycle::NodeRecoverySettings {
-    node_lifecycle::NodeRecoverySettings {
+fn recovery_settings(config: &ClusterConfig, node_id: NodeId) -> node_lifecycle::NodeLifecycleSettings {
+    node_lifecycle::NodeLifecycleSettings {
         response_timeout: Duration::from_millis(config.recovery.response_timeout_ms),
         jobs_only_after: Duration::from_millis(config.recovery.jobs_only_after_ms),
-        ..node_lifecycle::NodeRecoverySettings::new(node_id)
+        ..node_lifecycle::NodeLifecycleSettings::new(node_id)
     }
 }
 

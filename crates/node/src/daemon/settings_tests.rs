@@ -16,7 +16,7 @@ use image_cloud_core::failure_injection::{FailureInjectorInput, FailureInjectorS
 use image_cloud_core::heartbeat_filter::HeartbeatFilter;
 use image_cloud_core::job_admission::JobAdmissionSettings;
 use image_cloud_core::log_compaction::SnapshotThresholds;
-use image_cloud_core::node_lifecycle::NodeRecoverySettings;
+use image_cloud_core::node_lifecycle::NodeLifecycleSettings;
 use image_cloud_image::ImageSizeLimits;
 use image_cloud_protocol::id::{MemberId, NodeId, NodeLoad};
 use image_cloud_protocol::time::MonotonicTime;
@@ -101,8 +101,8 @@ fn core_defaults_match_config_defaults() {
 
     let cores = settings::core_settings(&options, member, &config.nodes);
     assert_eq!(cores.election, ElectionSettings::new(member, vec![NodeId(1), NodeId(2), NodeId(3)]));
-    assert_eq!(cores.liveness, FailureDetectorSettings::new(vec![NodeId(2), NodeId(3)]));
-    assert_eq!(cores.recovery, NodeRecoverySettings::new(member.node));
+    assert_eq!(cores.detector, FailureDetectorSettings::new(vec![NodeId(2), NodeId(3)]));
+    assert_eq!(cores.recovery, NodeLifecycleSettings::new(member.node));
     assert!(!cores.failures.random);
     assert_eq!(settings::image_limits(&config.limits), ImageSizeLimits::default());
 
@@ -157,13 +157,13 @@ fn check_cores(keys: &mut Keys, options: &NodeOptions, directory: &DataDir) {
     let election = ElectionSettings {
         strategy: ElectionStrategy::Raft,
         first_start: options.first_start,
-        suspicion: keys.duration("election.suspicion_ms"),
+        heartbeat_timeout: keys.duration("election.suspicion_ms"),
         transfer_timeout: keys.duration("election.raft_election_min_ms") / 2,
         lease: keys.duration("election.raft_election_max_ms") / 2,
         round_timeout: keys.duration("election.round_timeout_ms"),
         nominee_timeout: keys.duration("election.nominee_timeout_ms"),
         back_off: keys.duration("election.back_off_ms"),
-        dead_man: keys.duration("election.dead_man_ms"),
+        leaderless_timeout: keys.duration("election.dead_man_ms"),
         prefer: keys.get("election.prefer"),
         transfer_margin: NodeLoad::from(keys.get::<f64>("election.hand_over_margin")),
         transfer_cost: NodeLoad::from(keys.get::<f64>("election.hand_over_cost")),
@@ -174,18 +174,18 @@ fn check_cores(keys: &mut Keys, options: &NodeOptions, directory: &DataDir) {
     };
     assert_eq!(cores.election, election);
 
-    let liveness = FailureDetectorSettings {
-        suspicion: election.suspicion,
+    let detector = FailureDetectorSettings {
+        heartbeat_timeout: election.heartbeat_timeout,
         lease: election.lease,
         tick: keys.duration("election.tick_ms"),
         ..FailureDetectorSettings::new(vec![NodeId(2)])
     };
-    assert_eq!(cores.liveness, liveness);
+    assert_eq!(cores.detector, detector);
 
-    let recovery = NodeRecoverySettings {
+    let recovery = NodeLifecycleSettings {
         response_timeout: keys.duration("recovery.answer_limit_ms"),
         jobs_only_after: keys.duration("recovery.jobs_only_after_ms"),
-        ..NodeRecoverySettings::new(member.node)
+        ..NodeLifecycleSettings::new(member.node)
     };
     assert_eq!(cores.recovery, recovery);
 

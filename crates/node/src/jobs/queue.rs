@@ -247,11 +247,11 @@ pub(crate) struct JobStageTimes {
 #[rtype(result = "Result<CompletedJob, ProblemDetails>")]
 pub(crate) struct QueuedImageJob {
     /// The guard of the job's queue slot, which wraps the job's [`Ticket`].
-    pub ticket: JobPermit,
-    pub work: ImageTask,
+    pub job_permit: JobPermit,
+    pub task: ImageTask,
     pub image: Bytes,
     /// Reserves memory for decoding the image.
-    pub permit: OwnedSemaphorePermit,
+    pub memory_permit: OwnedSemaphorePermit,
 }
 
 /// A job's output and the request that produced it, so that a different request that reuses the ID can be detected.
@@ -337,7 +337,7 @@ impl AdmittedJob {
         // Run the job. The worker fills in the start time.
         let admitted_at = job_permit.admitted_at;
         let started_at_cell = job_permit.started_at.clone();
-        let job = QueuedImageJob { ticket: job_permit, work: task, image, permit: memory_permit };
+        let job = QueuedImageJob { job_permit, task, image, memory_permit };
         let job_result = queue.workers.send(job).await.map_err(|_| stopping_error())?;
         let output = job_result?;
 

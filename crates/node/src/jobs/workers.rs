@@ -68,7 +68,7 @@ impl ImageWorker {
     }
 
     fn run_job(&self, job: QueuedImageJob) -> JobResult {
-        let QueuedImageJob { ticket: mut job_permit, work: task, image, permit: memory_permit } = job;
+        let QueuedImageJob { mut job_permit, task, image, memory_permit } = job;
         panic_if_requested("image-worker");
         job_permit.start();
         let started = time::now();

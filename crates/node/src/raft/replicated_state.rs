@@ -27,13 +27,13 @@ pub struct ReplicatedState {
     ledger: Ledger,
     /// The last [`MAX_REMOVED_MEMBERS`] members that were removed. If one of them connects, it is
     /// notified of its removal and stops. None of them can rejoin.
-    removed: VecDeque<MemberId>,
+    removed_members: VecDeque<MemberId>,
 }
 
 impl Serialize for ReplicatedState {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let ReplicatedState { cluster_id, elections, ledger, removed } = self.clone();
-        Snapshot { cluster_id, elections, ledger, removed }.encode(serializer)
+        let ReplicatedState { cluster_id, elections, ledger, removed_members } = self.clone();
+        Snapshot { cluster_id, elections, ledger, removed_members }.encode(serializer)
     }
 }
 
@@ -43,8 +43,9 @@ impl ReplicatedState {
     /// # Errors
     /// Fails if the bytes are malformed or were written at a cluster version that this binary does not support.
     pub fn from_snapshot(bytes: &[u8]) -> Result<ReplicatedState, CodecError> {
-        let Snapshot { cluster_id, elections, ledger, removed } = Snapshot::decode(bytes, max_supported_version())?;
-        Ok(ReplicatedState { cluster_id, elections, ledger, removed })
+        let Snapshot { cluster_id, elections, ledger, removed_members } =
+            Snapshot::decode(bytes, max_supported_version())?;
+        Ok(ReplicatedState { cluster_id, elections, ledger, removed_members })
     }
 
     /// Applies the command of log entry `entry_number` (1-based) and appends the ledger changes to `changes`.
@@ -89,9 +90,9 @@ impl ReplicatedState {
         if self.cluster_id.is_none() {
             self.cluster_id = Some(derive_cluster_id(new_members));
         }
-        self.removed.extend(old_members.difference(new_members));
-        let excess = self.removed.len().saturating_sub(MAX_REMOVED_MEMBERS);
-        self.removed.drain(..excess);
+        self.removed_members.extend(old_members.difference(new_members));
+        let excess = self.removed_members.len().saturating_sub(MAX_REMOVED_MEMBERS);
+        self.removed_members.drain(..excess);
     }
 
     /// Makes `member` the only member, for disaster recovery. The old cluster may have made later writes that are now
@@ -104,7 +105,7 @@ impl ReplicatedState {
 
     /// Returns the most recently removed members.
     pub fn removed(&self) -> impl Iterator<Item = MemberId> {
-        self.removed.iter().copied()
+        self.removed_members.iter().copied()
     }
 
     /// Returns the cluster version. Features of a later version must not be sent, logged or stored yet.
@@ -189,8 +190,8 @@ mod tests {
         state.apply_membership(&BTreeSet::from([member(2, 8)]), &BTreeSet::from([member(1, 7)]));
         let current = codec::encode_snapshot(&state).unwrap();
         assert_eq!(ReplicatedState::from_snapshot(&current).unwrap(), state);
-        let ReplicatedState { cluster_id, elections, ledger, removed, .. } = &state;
-        let legacy = codec::encode_snapshot(&(cluster_id, elections, ledger, removed)).unwrap();
+        let ReplicatedState { cluster_id, elections, ledger, removed_members, .. } = &state;
+        let legacy = codec::encode_snapshot(&(cluster_id, elections, ledger, removed_members)).unwrap();
         assert!(legacy.len() < current.len());
         assert_eq!(ReplicatedState::from_snapshot(&legacy).unwrap(), state);
         assert!(ReplicatedState::from_snapshot(&current[..current.len() - 1]).is_err());

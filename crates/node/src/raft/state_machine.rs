@@ -85,8 +85,8 @@ impl StateMachine {
         applied.last = Some(entry.log_id);
         match entry.payload {
             EntryPayload::Blank => Ok(RaftCommandOutcome::Recorded),
-            // `SetVersion` raises the cluster version. A binary that does not support the new version must stop, because it
-            // would apply later commands differently from the other nodes.
+            // `SetVersion` raises the cluster version. A binary that does not support the new version must stop,
+            // because it would apply later commands differently from the other nodes.
             EntryPayload::Normal(RaftCommand::SetVersion(version)) if version > max_supported_version() => {
                 let error = VersionMismatchError::TooOldHere { cluster: version };
                 Err(io::Error::new(io::ErrorKind::Unsupported, error))

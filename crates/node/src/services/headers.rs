@@ -82,8 +82,8 @@ impl HeaderService {
         self.open(&header).await
     }
 
-    /// Creates the header for an image that the client seals locally. If the client has encrypted `request.data_key` for
-    /// a cluster key that this node lacks, it first fetches that key from a peer.
+    /// Creates the header for an image that the client seals locally. If the client has encrypted `request.data_key`
+    /// for a cluster key that this node lacks, it first fetches that key from a peer.
     ///
     /// # Errors
     /// Fails if the rights, name, media type or size are invalid, or `data_key` cannot be decrypted.

@@ -1,4 +1,5 @@
 //! The services that HTTP handlers and peers call on a running node, one per subject. [`Node`] bundles them.
+//! `health_warnings`, `hold_backoff` and `signature` are their helpers.
 
 pub mod backup;
 mod blobs;

@@ -163,7 +163,7 @@ pub struct Lift {
     pub at: UnixMillis,
 }
 
-/// Whom a block or a lift is for. Names are folded (`sharing/names.rs`).
+/// Whom a block or a lift is for. Names are folded (`names.rs`).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Scope {

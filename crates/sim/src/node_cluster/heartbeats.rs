@@ -20,7 +20,7 @@ use crate::runtime::SimRuntime;
 impl SimCluster {
     /// Sends heartbeats until the process exits. Each is sent `offset` after a multiple of the interval.
     pub(super) async fn send_heartbeats(self, index: usize, epoch: u64, offset: Duration) {
-        let heartbeat_timeout = self.election_template.suspicion;
+        let heartbeat_timeout = self.election_template.heartbeat_timeout;
         let mut filter = HeartbeatFilter::new(HEARTBEAT_INTERVAL, heartbeat_timeout);
         for sequence in 0.. {
             let is_alive = self.world.wait_while_paused(index, epoch).await;

@@ -30,7 +30,7 @@ struct ClusterHosts<'a> {
 
 impl Hosts for ClusterHosts<'_> {
     fn is_active(&self, node: usize) -> bool {
-        self.cluster.inspect(node, |core| core.recovery.state()) == Some(NodeState::Active)
+        self.cluster.inspect(node, |core| core.lifecycle.state()) == Some(NodeState::Active)
     }
 
     fn announce(
@@ -53,7 +53,7 @@ impl Hosts for ClusterHosts<'_> {
             let Some(target) = response.placement else { continue };
             let is_local = index_of(target) == node;
             let is_active = if is_local {
-                core.recovery.state() == NodeState::Active
+                core.lifecycle.state() == NodeState::Active
             } else {
                 peer_states.iter().any(|(member, state)| member.node == target && *state == NodeState::Active)
             };

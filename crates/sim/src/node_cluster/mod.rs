@@ -100,7 +100,7 @@ impl SimCluster {
 
         let placeholder_member = member(0);
         let election_template =
-            ElectionSettings { broken: disabled_rules, ..ElectionSettings::new(placeholder_member, initial_nodes) };
+            ElectionSettings { disabled_rules, ..ElectionSettings::new(placeholder_member, initial_nodes) };
         SimCluster {
             world,
             nodes: Arc::new(Mutex::new(nodes)),
@@ -181,8 +181,8 @@ impl SimCluster {
                 first_start: bootstrap_mode,
                 ..ElectionSettings::clone(&self.election_template)
             },
-            liveness: failure_detector::FailureDetectorSettings::new(peers),
-            recovery: node_lifecycle::NodeRecoverySettings::new(me.node),
+            detector: failure_detector::FailureDetectorSettings::new(peers),
+            recovery: node_lifecycle::NodeLifecycleSettings::new(me.node),
             failures: no_random_failures,
             configured: http_addresses,
         }
@@ -271,8 +271,8 @@ impl SimCluster {
     /// Passes the node's own load and state to the election logic in its core.
     fn report_load(&self, index: usize) {
         let load = NodeLoad::from(self.load(index));
-        let Some(state) = self.inspect(index, |core| core.recovery.state_for_elections()) else { return };
-        self.step(index, election::ElectionInput::Own { load, state });
+        let Some(state) = self.inspect(index, |core| core.lifecycle.state_for_elections()) else { return };
+        self.step(index, election::ElectionInput::LocalStatus { load, state });
     }
 
     /// Returns the node's base load.
@@ -402,7 +402,7 @@ impl SimCluster {
         let NodeCoreEffect::Election(election::ElectionEffect::Campaign { campaign, .. }) = effect else {
             return false;
         };
-        let disabled_rules = &self.election_template.broken;
+        let disabled_rules = &self.election_template.disabled_rules;
         let is_voting_disabled = disabled_rules.contains(&election::ElectionRule::AnnounceConfirmed);
         let is_bootstrap = *campaign == CampaignKind::Initialise;
         is_voting_disabled && !is_bootstrap

@@ -100,7 +100,7 @@ impl Run {
             if self.world.is_paused(index) {
                 self.execute(&format!("resume {node}")).await;
             }
-            match self.nodes.cluster.inspect(index, |core| core.recovery.state()) {
+            match self.nodes.cluster.inspect(index, |core| core.lifecycle.state()) {
                 Some(NodeState::Failed) => self.execute(&format!("recover {node}")).await,
                 Some(NodeState::Stopping) => self.execute(&format!("kill {node}")).await,
                 _ => {}
@@ -221,7 +221,7 @@ impl Run {
                 ));
             }
             let is_in_sync = self.node_satisfies(index, |core| {
-                core.election.coordinator() == leadership && core.recovery.state_for_elections() == NodeState::Active
+                core.election.coordinator() == leadership && core.lifecycle.state_for_elections() == NodeState::Active
             });
             if !is_in_sync {
                 let details = format!("{node} is not in sync with the coordinator, {leadership:?}");

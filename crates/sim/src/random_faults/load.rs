@@ -168,7 +168,7 @@ impl Run {
         self.world
             .slots()
             .filter(|index| self.world.is_voter(*index) && self.nodes.cluster.should_run(*index))
-            .filter(|index| self.node_satisfies(*index, |core| core.recovery.state() == NodeState::Active))
+            .filter(|index| self.node_satisfies(*index, |core| core.lifecycle.state() == NodeState::Active))
             .collect()
     }
 }

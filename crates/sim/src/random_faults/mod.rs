@@ -358,7 +358,7 @@ impl Run {
         for index in self.world.slots() {
             let member = self.world.member(index);
             let is_recovering_voter = self.node_satisfies(index, |core| {
-                core.recovery.state() == NodeState::Recovering && core.raft.voters.contains(&member)
+                core.lifecycle.state() == NodeState::Recovering && core.raft.voters.contains(&member)
             });
             if !is_recovering_voter || self.world.is_paused(index) {
                 self.recovering_since[index] = None;

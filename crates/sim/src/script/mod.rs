@@ -64,7 +64,7 @@ impl ScriptedNodes {
             ["disable", ref rules @ ..] => {
                 cluster.configure(|settings| {
                     let disabled_rules = rules.iter().copied().map(parse_rule).collect();
-                    settings.broken = disabled_rules;
+                    settings.disabled_rules = disabled_rules;
                 });
             }
             ["strategy", name] => cluster.configure(|settings| settings.strategy = parse_strategy(name)),
@@ -199,7 +199,7 @@ impl ScriptedNodes {
             self.cluster.start(index).await;
         }
         SimRuntime::sleep(STARTUP_TIME).await;
-        let is_active = |index| self.cluster.inspect(index, |core| core.recovery.state()) == Some(NodeState::Active);
+        let is_active = |index| self.cluster.inspect(index, |core| core.lifecycle.state()) == Some(NodeState::Active);
         assert!(
             (0..self.cluster.world.size).all(is_active),
             "the cluster did not start: {:#?}",
@@ -283,7 +283,7 @@ fn parse_strategy(word: &str) -> ElectionStrategy {
 
 fn describe_node(index: usize, core: &NodeCore) -> String {
     let coordinator = core.election.coordinator().map_or("none".to_owned(), describe_leadership);
-    let state = core.recovery.state();
+    let state = core.lifecycle.state();
     let log = describe_log(core.raft.last_log);
     format!("n{} {state:?}, {log}, coordinator {coordinator}", index + 1)
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use image_cloud_core::election::ElectionEffect;
 use image_cloud_core::failure_detector::FailureDetectorEffect;
-use image_cloud_core::node_lifecycle::NodeRecoveryEffect;
+use image_cloud_core::node_lifecycle::NodeLifecycleEffect;
 use image_cloud_node::actor::node_core::NodeCoreEffect;
 use image_cloud_node::raft::messages::{
     RaftRequestEnvelope, RaftRpcRequest, RaftRpcResponse, RequestVoteRequest, RequestVoteResponse,
@@ -267,10 +267,10 @@ fn describe_vote(request: &RequestVoteRequest, response: &RequestVoteResponse) -
 }
 
 fn describe_effect(effect: &NodeCoreEffect) -> Option<String> {
-    use NodeCoreEffect::{Election, Liveness, Recovery};
+    use NodeCoreEffect::{Detector, Election, Lifecycle};
     Some(match effect {
-        Liveness(FailureDetectorEffect::Suspected { node, cause }) => format!("suspects n{node}: {cause}"),
-        Liveness(FailureDetectorEffect::Trusted { node }) => format!("trusts n{node} again"),
+        Detector(FailureDetectorEffect::Suspected { node, cause }) => format!("suspects n{node}: {cause}"),
+        Detector(FailureDetectorEffect::Trusted { node }) => format!("trusts n{node} again"),
         Election(ElectionEffect::Campaign { campaign, .. }) => match campaign {
             CampaignKind::Initialise => "initializes the cluster",
             CampaignKind::AgreedDeath => "campaigns without waiting for the lease",
@@ -291,12 +291,12 @@ fn describe_effect(effect: &NodeCoreEffect) -> Option<String> {
         Election(ElectionEffect::Waiting { missing }) => {
             format!("waits for{}", missing.iter().map(|node| format!(" n{node}")).collect::<Vec<_>>().concat())
         }
-        Recovery(NodeRecoveryEffect::StateChanged { to, why, .. }) => format!("is {to:?}: {why}"),
-        Recovery(NodeRecoveryEffect::AskStateSync { peer, applied, .. }) => {
+        Lifecycle(NodeLifecycleEffect::StateChanged { to, why, .. }) => format!("is {to:?}: {why}"),
+        Lifecycle(NodeLifecycleEffect::AskStateSync { peer, applied, .. }) => {
             format!("sends StateSync to n{peer}: {applied} entries applied")
         }
-        Recovery(NodeRecoveryEffect::Adopt(response)) => format!("must {}", describe_catch_up(response)),
-        Recovery(NodeRecoveryEffect::Recovered { from: Some(from), entries, .. }) if *entries > 0 => {
+        Lifecycle(NodeLifecycleEffect::Adopt(response)) => format!("must {}", describe_catch_up(response)),
+        Lifecycle(NodeLifecycleEffect::Recovered { from: Some(from), entries, .. }) if *entries > 0 => {
             format!("has synced with n{from}; entries received: {entries}")
         }
         _ => return None,

@@ -165,8 +165,8 @@ impl NodeTable {
         candidate
     }
 
-    /// Returns a job's position in the node's queue, and the seconds until a worker has finished it. Both are zero if the
-    /// job already has a worker.
+    /// Returns a job's position in the node's queue, and the seconds until a worker has finished it. Both are zero if
+    /// the job already has a worker.
     pub fn queue_position(&self, now: MonotonicTime, index: NodeIndex, attempt_id: u64, job: JobSize) -> (u32, f64) {
         let node = &self[index];
         let other_clients = node.report.others;

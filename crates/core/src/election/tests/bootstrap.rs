@@ -113,7 +113,7 @@ fn e0_wiped_node_is_excluded() {
     );
     let effects =
         election.step(ms(5002), received(3, query(round(3, 1), Some(leadership(2, 2)), ElectionCause::Silence)));
-    assert_eq!(effects, [ElectionEffect::AskFinding { round: round(3, 1), node: node(2) }]);
+    assert_eq!(effects, [ElectionEffect::RequestVerdict { round: round(3, 1), node: node(2) }]);
 }
 
 /// E0: an empty node is excluded after being rejected as a non-member. A node with a log ignores the rejection.

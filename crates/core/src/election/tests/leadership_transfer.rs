@@ -93,7 +93,7 @@ fn e1_nominee_of_stuck_coordinator_retries_campaign() {
     let mut election = follower(3, 0);
     let id = round(1, 5);
     election.step(ms(10), received(1, query(id, Some(leadership(1, 1)), ElectionCause::Transfer)));
-    let stuck = CandidateStatus { finding: ProbeVerdict::RaftSilent, ..standing(1, 50, ProbeVerdict::RaftSilent) };
+    let stuck = CandidateStatus { verdict: ProbeVerdict::RaftSilent, ..standing(1, 50, ProbeVerdict::RaftSilent) };
     let message = ElectionMessage::Election {
         round: id,
         vacancy: Some(leadership(1, 1)),
@@ -112,7 +112,7 @@ fn e1_nominee_of_stuck_coordinator_retries_campaign() {
 #[test]
 fn e7_failed_winner_still_reports_result() {
     let mut election = winner();
-    let failed = ElectionInput::Own { load: NodeLoad::from_hundredths(50), state: NodeState::Failed };
+    let failed = ElectionInput::LocalStatus { load: NodeLoad::from_hundredths(50), state: NodeState::Failed };
     assert_eq!(reported_successor(&election.step(ms(17), failed)), Some(None));
 }
 

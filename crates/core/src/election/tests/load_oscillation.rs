@@ -38,7 +38,7 @@ impl Cluster {
         let nodes = (1..=3)
             .map(|node_id| {
                 Election::new(
-                    ElectionSettings { broken: disabled_rule.into_iter().collect(), ..settings(node_id) },
+                    ElectionSettings { disabled_rules: disabled_rule.into_iter().collect(), ..settings(node_id) },
                     u64::from(node_id),
                 )
             })

@@ -63,7 +63,7 @@ pub fn settings(node_id: u16) -> ElectionSettings {
         transfer_timeout: Duration::from_millis(400),
         back_off: Duration::from_millis(40),
         jitter: Duration::ZERO,
-        dead_man: Duration::from_secs(5),
+        leaderless_timeout: Duration::from_secs(5),
         ..ElectionSettings::new(member(node_id), vec![node(1), node(2), node(3)])
     }
 }
@@ -84,12 +84,12 @@ pub fn standing(node_id: u16, load: u32, verdict: ProbeVerdict) -> CandidateStat
         load: NodeLoad::from_hundredths(load),
         last_log: log(1, 10),
         state: NodeState::Active,
-        finding: verdict,
+        verdict,
     }
 }
 
 pub fn local_load(load: u32) -> ElectionInput {
-    ElectionInput::Own { load: NodeLoad::from_hundredths(load), state: NodeState::Active }
+    ElectionInput::LocalStatus { load: NodeLoad::from_hundredths(load), state: NodeState::Active }
 }
 
 /// Returns node `node_id` with the given load, following node 1, the coordinator of term 1.
@@ -151,7 +151,7 @@ pub fn nomination(id: ElectionRoundId, standings: Vec<CandidateStatus>, campaign
 }
 
 pub fn probe_result(id: ElectionRoundId, verdict: ProbeVerdict) -> ElectionInput {
-    ElectionInput::Found { round: id, node: node(1), finding: verdict }
+    ElectionInput::Verdict { round: id, node: node(1), verdict }
 }
 
 pub fn campaign(campaign: CampaignKind, term: u64) -> ElectionEffect {
@@ -168,7 +168,7 @@ pub fn round_effects(initiator: u16, number: u64) -> Vec<ElectionEffect> {
     let id = round(initiator, number);
     let query_to = |to| send(to, query(id, Some(leadership(1, 1)), ElectionCause::ConnectionRefused));
     let peer_queries = [1, 2, 3].into_iter().filter(|peer| *peer != initiator).map(query_to);
-    peer_queries.chain([ElectionEffect::AskFinding { round: id, node: node(1) }]).collect()
+    peer_queries.chain([ElectionEffect::RequestVerdict { round: id, node: node(1) }]).collect()
 }
 
 /// Returns node 2 or 3 in the middle of its own round to replace node 1. Its probe reported node 1 as gone, and it is

@@ -3,7 +3,7 @@
 use super::*;
 
 fn local_state(state: NodeState) -> ElectionInput {
-    ElectionInput::Own { load: NodeLoad::from_hundredths(20), state }
+    ElectionInput::LocalStatus { load: NodeLoad::from_hundredths(20), state }
 }
 
 /// E5: a Failed node abandons its round, sends no responses and starts no rounds. After recovering, it first waits for
@@ -54,7 +54,7 @@ fn e6_dead_man_switch_enables_native_elections() {
         let round_started_at = |now| {
             let effects = election.step(ms(now), ElectionInput::Tick);
             effects.into_iter().find_map(|effect| match effect {
-                ElectionEffect::AskFinding { round, .. } => Some((now, round)),
+                ElectionEffect::RequestVerdict { round, .. } => Some((now, round)),
                 _ => None,
             })
         };

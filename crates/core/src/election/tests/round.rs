@@ -34,7 +34,7 @@ fn e3_node_probes_coordinator_before_responding() {
     let load_query = query(id, Some(leadership(1, 1)), ElectionCause::ConnectionRefused);
     assert_eq!(
         election.step(ms(10), received(2, load_query)),
-        [ElectionEffect::AskFinding { round: id, node: node(1) }]
+        [ElectionEffect::RequestVerdict { round: id, node: node(1) }]
     );
     assert_eq!(election.step(ms(11), local_load(5)), []);
     assert_eq!(

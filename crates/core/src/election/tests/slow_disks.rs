@@ -4,7 +4,7 @@ use super::campaign::nominee_with_verdict;
 use super::*;
 
 fn local_sync(pending_ms: u64) -> ElectionInput {
-    ElectionInput::Disk { waits: Duration::from_millis(pending_ms) }
+    ElectionInput::DiskWait { duration: Duration::from_millis(pending_ms) }
 }
 
 pub fn peer_sync(from: u16, pending_ms: u64) -> ElectionInput {

@@ -208,7 +208,7 @@ fn e1_preferred_node_outranks_less_loaded_node() {
 }
 
 fn stopping() -> ElectionInput {
-    ElectionInput::Own { load: NodeLoad::from_hundredths(500), state: NodeState::Stopping }
+    ElectionInput::LocalStatus { load: NodeLoad::from_hundredths(500), state: NodeState::Stopping }
 }
 
 /// E4: a stopping coordinator transfers leadership immediately, even during the cooldown. It tries an Active node
@@ -248,7 +248,7 @@ fn e5_stopping_node_is_not_a_candidate() {
     let effects = election.step(ms(1001), received(3, query(id, Some(leadership(1, 1)), ElectionCause::Silence)));
     assert_eq!(
         effects,
-        [ElectionEffect::AskFinding { round: id, node: node(1) }],
+        [ElectionEffect::RequestVerdict { round: id, node: node(1) }],
         "a stopping node still handles queries"
     );
     election.step(ms(1002), probe_result(id, GONE));
@@ -271,7 +271,7 @@ fn e5_stopping_node_is_not_a_candidate() {
 fn e4_disk_stall_triggers_transfer() {
     let mut election = coordinator();
     election.step(ms(5), peer_report(2, 900, NodeState::Active));
-    let disk = |milliseconds| ElectionInput::Disk { waits: Duration::from_millis(milliseconds) };
+    let disk = |milliseconds| ElectionInput::DiskWait { duration: Duration::from_millis(milliseconds) };
     assert_eq!(election.step(ms(1000), disk(499)), []);
     assert_eq!(election.step(ms(1001), disk(500)), transfer_effects(2, ElectionCause::DiskStall));
     let mut on_shared_disk = coordinator();
@@ -297,7 +297,7 @@ fn coordinator_with_slow_peer() -> Election {
 /// E4: a disk that is idle between two slow syncs is still slow, until 10 s have passed.
 #[test]
 fn e4_disk_stall_requires_much_faster_target() {
-    let disk = |milliseconds| ElectionInput::Disk { waits: Duration::from_millis(milliseconds) };
+    let disk = |milliseconds| ElectionInput::DiskWait { duration: Duration::from_millis(milliseconds) };
     let transfer = transfer_effects(2, ElectionCause::DiskStall);
     let mut election = coordinator_with_slow_peer();
     assert_eq!(election.step(ms(1000), disk(1400)), []);
@@ -310,7 +310,7 @@ fn e4_disk_stall_requires_much_faster_target() {
 /// E4: the time that slow disks take is not mistaken for a replication stall.
 #[test]
 fn e4_replication_stall_allows_for_slow_disks() {
-    let entries = |milliseconds| ElectionInput::Entries { unconfirmed: Duration::from_millis(milliseconds) };
+    let entries = |milliseconds| ElectionInput::QuorumWait { duration: Duration::from_millis(milliseconds) };
     let mut election = coordinator_with_slow_peer();
     assert_eq!(election.step(ms(1000), entries(4099)), []);
     assert_ne!(election.step(ms(1001), entries(4100)), []);
@@ -322,7 +322,7 @@ fn e4_replication_stall_allows_for_slow_disks() {
 fn e4_replication_stall_triggers_transfer() {
     let mut election = coordinator();
     election.step(ms(5), peer_report(2, 900, NodeState::Active));
-    let entries = |milliseconds| ElectionInput::Entries { unconfirmed: Duration::from_millis(milliseconds) };
+    let entries = |milliseconds| ElectionInput::QuorumWait { duration: Duration::from_millis(milliseconds) };
     assert_eq!(election.step(ms(1000), entries(1999)), []);
     let [notice, ElectionEffect::Transfer { with_entries: false, to, .. }] =
         &election.step(ms(1001), entries(2000))[..]
@@ -397,10 +397,10 @@ fn e4_stalled_coordinator_keeps_trying_during_a_long_partition() {
     let mut term = 2;
     let mut attempt_minutes = Vec::new();
     for now in (0..45 * 60 * SECOND).step_by(2_000) {
-        election.step(ms(now), ElectionInput::Disk { waits: Duration::from_millis(600) });
+        election.step(ms(now), ElectionInput::DiskWait { duration: Duration::from_millis(600) });
         if election.phase() == ElectionPhase::Transferring {
             attempt_minutes.push(now / (60 * SECOND));
-            election.step(ms(now + SECOND), ElectionInput::Disk { waits: Duration::ZERO });
+            election.step(ms(now + SECOND), ElectionInput::DiskWait { duration: Duration::ZERO });
             term += 1;
             reelect(&mut election, now + SECOND, term);
         }

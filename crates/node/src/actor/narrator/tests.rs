@@ -2,7 +2,7 @@
 
 use image_cloud_core::election::ElectionInput;
 use image_cloud_core::failure_detector::FailureDetectorInput;
-use image_cloud_core::node_lifecycle::NodeRecoveryInput;
+use image_cloud_core::node_lifecycle::NodeLifecycleInput;
 
 use super::*;
 use crate::actor::node_core::KnownPeers;
@@ -31,7 +31,7 @@ fn failed_peer_is_shown_with_its_symptom_and_role_if_it_ever_responded() {
     core.raft.leader = Some(NodeId(3));
     let describe = |node, cause| {
         let suspicion = FailureDetectorEffect::Suspected { node: NodeId(node), cause };
-        Narrator::default().on_effect(&core, &NodeCoreEffect::Liveness(suspicion))
+        Narrator::default().on_effect(&core, &NodeCoreEffect::Detector(suspicion))
     };
     assert_eq!(describe(2, ElectionCause::ConnectionRefused).unwrap(), "node 2 has exited");
     assert_eq!(describe(3, ElectionCause::Silence).unwrap(), "node 3 stopped responding; it was the coordinator");
@@ -41,7 +41,7 @@ fn failed_peer_is_shown_with_its_symptom_and_role_if_it_ever_responded() {
 #[test]
 fn node_that_becomes_active_without_a_sync_says_so() {
     let mut core = start_among(3);
-    let effects = core.step(after(2_000), NodeRecoveryInput::Tick);
+    let effects = core.step(after(2_000), NodeLifecycleInput::Tick);
     let lines: Vec<_> = effects.iter().filter_map(|effect| Narrator::default().on_effect(&core, effect)).collect();
     assert_eq!(lines, ["node 1 accepts jobs, but has not synced its state yet"]);
 }
@@ -77,7 +77,7 @@ fn later_election_waits_for_a_majority() {
     let expected = "waiting for node 2 or node 4 or node 5: an election needs 3 of 5 nodes";
     assert_eq!(describe_wait(NOW, &core).unwrap(), expected);
 
-    core.step(NOW, NodeRecoveryInput::Failed { why: "test".to_owned() });
+    core.step(NOW, NodeLifecycleInput::Failed { why: "test".to_owned() });
     assert_eq!(describe_wait(NOW, &core), None);
 }
 

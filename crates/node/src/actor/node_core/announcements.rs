@@ -36,7 +36,7 @@ impl NodeCore {
 
         // An inactive node must not place jobs on itself, but the placement table would learn this node's state
         // only at the next tick. `Lost` excludes the node immediately.
-        if self.recovery.state() != NodeState::Active {
+        if self.lifecycle.state() != NodeState::Active {
             self.placement.step(now, JobPlacementInput::Lost(self.member.node));
         }
 
@@ -60,7 +60,7 @@ impl NodeCore {
     /// Returns one response per job that describes this node, but assigns the job to no node.
     pub(crate) fn unplaced_outcomes(&self, requests: &[EncryptionRequest], load: NodeLoad) -> Vec<AnnouncementOutcome> {
         let node = self.member.node;
-        let state = self.recovery.state();
+        let state = self.lifecycle.state();
         let coordinator = self.election.coordinator();
         let mut outcomes = Vec::with_capacity(requests.len());
         for request in requests {

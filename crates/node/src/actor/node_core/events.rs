@@ -7,7 +7,7 @@ use image_cloud_core::failure_detector::FailureDetectorInput;
 use image_cloud_core::failure_injection::FailureInjectorInput;
 use image_cloud_core::job_placement::{JobPlacementInput, NodeLoadReport};
 use image_cloud_core::membership::Membership;
-use image_cloud_core::node_lifecycle::NodeRecoveryInput;
+use image_cloud_core::node_lifecycle::NodeLifecycleInput;
 use image_cloud_protocol::election::ElectionMessage;
 use image_cloud_protocol::id::{MemberId, NodeLoad};
 use image_cloud_protocol::peer_frame::PeerHeartbeat;
@@ -103,9 +103,13 @@ impl NodeCore {
             }
             NodeCoreEvent::Message { from, message } => self.on_message(now, from, message, effects),
             NodeCoreEvent::Stop { reason, load } => {
-                self.dispatch(now, NodeRecoveryInput::Stop { why: reason }, effects);
+                self.dispatch(now, NodeLifecycleInput::Stop { why: reason }, effects);
                 // The election learns of it before the next tick, so that a coordinator transfers leadership at once.
-                self.dispatch(now, ElectionInput::Own { load, state: self.recovery.state_for_elections() }, effects);
+                self.dispatch(
+                    now,
+                    ElectionInput::LocalStatus { load, state: self.lifecycle.state_for_elections() },
+                    effects,
+                );
             }
             NodeCoreEvent::Input(input) => self.dispatch(now, input, effects),
         }
@@ -120,7 +124,7 @@ impl NodeCore {
 
         let reports_jobs = !self.has_failed() && self.peers.is_current_incarnation(self.member);
         let own_report = NodeLoadReport {
-            state: self.recovery.state(),
+            state: self.lifecycle.state(),
             load: jobs.pressure,
             workers: *workers,
             jobs_accepted: jobs.counters.accepted,
@@ -140,18 +144,18 @@ impl NodeCore {
             self.dispatch(now, FailureDetectorInput::Tick, effects);
         }
 
-        let state = self.recovery.state_for_elections();
+        let state = self.lifecycle.state_for_elections();
         self.state_at_last_tick = state;
         self.load_at_last_tick = jobs.load;
-        self.dispatch(now, ElectionInput::Own { load: jobs.load, state }, effects);
-        self.dispatch(now, ElectionInput::Disk { waits: raft.disk_wait }, effects);
-        self.dispatch(now, ElectionInput::Entries { unconfirmed: raft.quorum_wait }, effects);
+        self.dispatch(now, ElectionInput::LocalStatus { load: jobs.load, state }, effects);
+        self.dispatch(now, ElectionInput::DiskWait { duration: raft.disk_wait }, effects);
+        self.dispatch(now, ElectionInput::QuorumWait { duration: raft.quorum_wait }, effects);
         self.dispatch(now, ElectionInput::RoundTrip(raft.round_trip), effects);
         self.dispatch(now, ElectionInput::Tick, effects);
 
-        self.dispatch(now, NodeRecoveryInput::ActivePeers(self.peers.active(now)), effects);
-        self.dispatch(now, NodeRecoveryInput::Outsider(self.election.is_excluded()), effects);
-        self.dispatch(now, NodeRecoveryInput::Tick, effects);
+        self.dispatch(now, NodeLifecycleInput::ActivePeers(self.peers.active(now)), effects);
+        self.dispatch(now, NodeLifecycleInput::Excluded(self.election.is_excluded()), effects);
+        self.dispatch(now, NodeLifecycleInput::Tick, effects);
     }
 
     fn on_raft_change(
@@ -162,13 +166,13 @@ impl NodeCore {
         effects: &mut Vec<NodeCoreEffect>,
     ) {
         self.raft = view.clone();
-        self.dispatch(now, NodeRecoveryInput::Log { length: view.last_log.length, overwritten }, effects);
+        self.dispatch(now, NodeLifecycleInput::Log { length: view.last_log.length, overwritten }, effects);
         // The election must learn the new term first. A new leader can make the failure detector trust the old
         // coordinator again, and an election that is still in the old term would then restore that coordinator.
         self.dispatch(now, ElectionInput::Raft(view), effects);
         self.dispatch(now, self.followed_leader_input(), effects);
         let own_term = self.has_applied_own_term();
-        self.dispatch(now, NodeRecoveryInput::Applied { applied: self.raft.applied, own_term }, effects);
+        self.dispatch(now, NodeLifecycleInput::Applied { applied: self.raft.applied, own_term }, effects);
     }
 
     fn on_heartbeat(&mut self, now: MonotonicTime, received: PeerHeartbeat, effects: &mut Vec<NodeCoreEffect>) {

@@ -7,7 +7,7 @@ use image_cloud_core::election::{ElectionEffect, ElectionInput};
 use image_cloud_core::failure_detector::{FailureDetectorEffect, FailureDetectorInput};
 use image_cloud_core::failure_injection::{FailureInjectorEffect, FailureInjectorInput};
 use image_cloud_core::job_placement::JobPlacementInput;
-use image_cloud_core::node_lifecycle::{NodeRecoveryEffect, NodeRecoveryInput};
+use image_cloud_core::node_lifecycle::{NodeLifecycleEffect, NodeLifecycleInput};
 use image_cloud_protocol::election::{ElectionMessage, ElectionResult};
 use image_cloud_protocol::id::{MemberId, NodeId};
 use image_cloud_protocol::time::MonotonicTime;
@@ -18,18 +18,18 @@ use super::NodeCore;
 #[derive(Clone, Debug, PartialEq)]
 pub enum NodeCoreInput {
     Election(ElectionInput),
-    Liveness(FailureDetectorInput),
-    Recovery(NodeRecoveryInput),
-    Failure(FailureInjectorInput),
+    Detector(FailureDetectorInput),
+    Lifecycle(NodeLifecycleInput),
+    Injector(FailureInjectorInput),
 }
 
 /// A side effect for the caller to execute. It has already been propagated to the other state machines.
 #[derive(Clone, Debug, PartialEq)]
 pub enum NodeCoreEffect {
     Election(ElectionEffect),
-    Liveness(FailureDetectorEffect),
-    Recovery(NodeRecoveryEffect),
-    Failure(FailureInjectorEffect),
+    Detector(FailureDetectorEffect),
+    Lifecycle(NodeLifecycleEffect),
+    Injector(FailureInjectorEffect),
 }
 
 impl NodeCore {
@@ -64,14 +64,14 @@ impl NodeCore {
             NodeCoreInput::Election(input) => {
                 self.election.step(now, input).into_iter().map(NodeCoreEffect::Election).collect()
             }
-            NodeCoreInput::Liveness(input) => {
-                self.liveness.step(now, input).into_iter().map(NodeCoreEffect::Liveness).collect()
+            NodeCoreInput::Detector(input) => {
+                self.detector.step(now, input).into_iter().map(NodeCoreEffect::Detector).collect()
             }
-            NodeCoreInput::Recovery(input) => {
-                self.recovery.step(now, input).into_iter().map(NodeCoreEffect::Recovery).collect()
+            NodeCoreInput::Lifecycle(input) => {
+                self.lifecycle.step(now, input).into_iter().map(NodeCoreEffect::Lifecycle).collect()
             }
-            NodeCoreInput::Failure(input) => {
-                self.failures.step(now, input).into_iter().map(NodeCoreEffect::Failure).collect()
+            NodeCoreInput::Injector(input) => {
+                self.injector.step(now, input).into_iter().map(NodeCoreEffect::Injector).collect()
             }
         }
     }
@@ -93,54 +93,53 @@ impl NodeCore {
         inputs: &mut VecDeque<NodeCoreInput>,
     ) {
         match effect {
-            // A *finding* is the failure detector's verdict on one node. It returns to the election as `Found`.
-            NodeCoreEffect::Election(ElectionEffect::AskFinding { round, node }) => {
-                inputs.push_back(FailureDetectorInput::Asked { round: *round, node: *node }.into());
+            NodeCoreEffect::Election(ElectionEffect::RequestVerdict { round, node }) => {
+                inputs.push_back(FailureDetectorInput::VerdictRequested { round: *round, node: *node }.into());
             }
             NodeCoreEffect::Election(ElectionEffect::CoordinatorConfirmed(coordinator)) => {
                 self.last_coordinator = Some(*coordinator);
                 self.watch_peers(now);
                 inputs.push_back(self.followed_leader_input());
-                inputs.push_back(NodeRecoveryInput::Coordinator(Some(*coordinator)).into());
+                inputs.push_back(NodeLifecycleInput::Coordinator(Some(*coordinator)).into());
             }
             NodeCoreEffect::Election(ElectionEffect::CoordinatorLost) => {
                 // Followers of the same coordinator send each other fewer heartbeats. They return to the full rate when
                 // they see the loss in this node's next heartbeat, so expect that rate only after a round trip.
                 let round_trip = self.election.quorum_round_trip().unwrap_or_default();
-                self.liveness.step(now, FailureDetectorInput::FullRate { from: now + round_trip });
-                inputs.push_back(NodeRecoveryInput::Coordinator(None).into());
+                self.detector.step(now, FailureDetectorInput::FullRate { from: now + round_trip });
+                inputs.push_back(NodeLifecycleInput::Coordinator(None).into());
             }
-            NodeCoreEffect::Liveness(FailureDetectorEffect::Found { round, node, finding }) => {
-                inputs.push_back(ElectionInput::Found { round: *round, node: *node, finding: *finding }.into());
+            NodeCoreEffect::Detector(FailureDetectorEffect::Verdict { round, node, verdict }) => {
+                inputs.push_back(ElectionInput::Verdict { round: *round, node: *node, verdict: *verdict }.into());
             }
-            NodeCoreEffect::Liveness(FailureDetectorEffect::Suspected { node, cause }) => {
+            NodeCoreEffect::Detector(FailureDetectorEffect::Suspected { node, cause }) => {
                 self.placement.step(now, JobPlacementInput::Lost(*node));
                 inputs.push_back(ElectionInput::Suspected { node: *node, cause: *cause }.into());
             }
-            NodeCoreEffect::Liveness(FailureDetectorEffect::Trusted { node }) => {
+            NodeCoreEffect::Detector(FailureDetectorEffect::Trusted { node }) => {
                 inputs.push_back(ElectionInput::Trusted { node: *node }.into());
             }
             // A recovering node takes the placement table and the coordinator from a peer's `StateSync` response.
-            NodeCoreEffect::Recovery(NodeRecoveryEffect::Adopt(response)) => {
+            NodeCoreEffect::Lifecycle(NodeLifecycleEffect::Adopt(response)) => {
                 self.placement.step(now, JobPlacementInput::Adopt(response.placements.clone()));
                 if let Some(coordinator) = response.coordinator {
                     inputs.push_back(ElectionInput::Learned(coordinator).into());
                 }
             }
             // The coordinator may fail before the next tick. This node must then not rank below the other Active ones.
-            NodeCoreEffect::Recovery(NodeRecoveryEffect::Recovered { .. }) => {
-                let state = self.recovery.state_for_elections();
-                inputs.push_back(ElectionInput::Own { load: self.load_at_last_tick, state }.into());
+            NodeCoreEffect::Lifecycle(NodeLifecycleEffect::Recovered { .. }) => {
+                let state = self.lifecycle.state_for_elections();
+                inputs.push_back(ElectionInput::LocalStatus { load: self.load_at_last_tick, state }.into());
             }
-            NodeCoreEffect::Failure(FailureInjectorEffect::Fail { duration }) => {
+            NodeCoreEffect::Injector(FailureInjectorEffect::Fail { duration }) => {
                 let reason = format!("simulated failure for {:.1} s", duration.as_secs_f64());
-                inputs.push_back(NodeRecoveryInput::Failed { why: reason }.into());
+                inputs.push_back(NodeLifecycleInput::Failed { why: reason }.into());
             }
-            NodeCoreEffect::Failure(FailureInjectorEffect::Recover) => {
+            NodeCoreEffect::Injector(FailureInjectorEffect::Recover) => {
                 inputs.push_back(FailureDetectorInput::Resumed.into());
-                inputs.push_back(NodeRecoveryInput::FailureOver.into());
+                inputs.push_back(NodeLifecycleInput::FailureOver.into());
             }
-            NodeCoreEffect::Election(_) | NodeCoreEffect::Liveness(_) | NodeCoreEffect::Recovery(_) => {}
+            NodeCoreEffect::Election(_) | NodeCoreEffect::Detector(_) | NodeCoreEffect::Lifecycle(_) => {}
         }
     }
 
@@ -176,7 +175,7 @@ impl NodeCore {
         }
         // The detector must also notice a coordinator that fails before its first heartbeat arrives.
         if let Some(coordinator) = self.last_coordinator {
-            self.liveness.step(now, FailureDetectorInput::Coordinator(coordinator.node));
+            self.detector.step(now, FailureDetectorInput::Coordinator(coordinator.node));
         }
     }
 
@@ -203,7 +202,7 @@ impl NodeCore {
     fn set_peers(&mut self, now: MonotonicTime, peers: BTreeSet<NodeId>) {
         let nodes = peers.iter().copied().chain([self.peers.me()]).collect();
         self.placement.step(now, JobPlacementInput::Nodes(nodes));
-        self.liveness.step(now, FailureDetectorInput::Peers(peers));
+        self.detector.step(now, FailureDetectorInput::Peers(peers));
     }
 }
 
@@ -215,18 +214,18 @@ impl From<ElectionInput> for NodeCoreInput {
 
 impl From<FailureDetectorInput> for NodeCoreInput {
     fn from(input: FailureDetectorInput) -> NodeCoreInput {
-        NodeCoreInput::Liveness(input)
+        NodeCoreInput::Detector(input)
     }
 }
 
-impl From<NodeRecoveryInput> for NodeCoreInput {
-    fn from(input: NodeRecoveryInput) -> NodeCoreInput {
-        NodeCoreInput::Recovery(input)
+impl From<NodeLifecycleInput> for NodeCoreInput {
+    fn from(input: NodeLifecycleInput) -> NodeCoreInput {
+        NodeCoreInput::Lifecycle(input)
     }
 }
 
 impl From<FailureInjectorInput> for NodeCoreInput {
     fn from(input: FailureInjectorInput) -> NodeCoreInput {
-        NodeCoreInput::Failure(input)
+        NodeCoreInput::Injector(input)
     }
 }

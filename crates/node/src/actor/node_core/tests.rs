@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use image_cloud_core::node_lifecycle::NodeRecoveryInput;
+use image_cloud_core::node_lifecycle::NodeLifecycleInput;
 use image_cloud_load::completion_time::JobSize;
 use image_cloud_protocol::election::{ElectionCause, ElectionMessage, ElectionRoundId, Heartbeat};
 use image_cloud_protocol::id::{Incarnation, LogPosition};
@@ -30,8 +30,8 @@ pub fn start_among(nodes: u16) -> NodeCore {
     let (every, shortest, longest) = (Duration::from_secs(30), Duration::ZERO, Duration::ZERO);
     let settings = NodeCoreSettings {
         election: election::ElectionSettings::new(member(1), (1..=nodes).map(NodeId).collect()),
-        liveness: failure_detector::FailureDetectorSettings::new((2..=nodes).map(NodeId).collect()),
-        recovery: node_lifecycle::NodeRecoverySettings::new(NodeId(1)),
+        detector: failure_detector::FailureDetectorSettings::new((2..=nodes).map(NodeId).collect()),
+        recovery: node_lifecycle::NodeLifecycleSettings::new(NodeId(1)),
         failures: failure_injection::FailureInjectorSettings {
             random: false,
             probability: 0.0,
@@ -113,7 +113,7 @@ fn synced_placements_and_coordinator_are_adopted() {
     let response = StateSyncResponse { coordinator: Some(coordinator), placements: vec![entry], ..core.sync_state() };
     core.propagate(
         NOW,
-        &NodeCoreEffect::Recovery(node_lifecycle::NodeRecoveryEffect::Adopt(response.clone())),
+        &NodeCoreEffect::Lifecycle(node_lifecycle::NodeLifecycleEffect::Adopt(response.clone())),
         &mut inputs,
     );
     assert!(core.sync_state().placements.ends_with(&response.placements));
@@ -159,11 +159,11 @@ fn election_round_gets_the_averaged_load() {
 fn recovered_node_stands_as_active_before_its_next_tick() {
     let mut core = start();
     let coordinator = Some(ElectedCoordinator { term: Term(1), node: NodeId(2) });
-    core.step(NOW, NodeRecoveryInput::Coordinator(coordinator));
+    core.step(NOW, NodeLifecycleInput::Coordinator(coordinator));
     let response = StateSyncResponse { node: NodeId(2), active: true, coordinator, ..core.sync_state() };
-    core.step(NOW, NodeRecoveryInput::Synced(response));
-    core.step(NOW + Duration::from_secs(1), NodeRecoveryInput::Tick);
-    assert_eq!(core.recovery.state(), NodeState::Active);
+    core.step(NOW, NodeLifecycleInput::Synced(response));
+    core.step(NOW + Duration::from_secs(1), NodeLifecycleInput::Tick);
+    assert_eq!(core.lifecycle.state(), NodeState::Active);
     assert_eq!(standing(&mut core), Some((NodeLoad::from_hundredths(10), NodeState::Active)));
 }
 

@@ -1,6 +1,6 @@
 //! Starts Raft elections: at bootstrap, when the load-based election has nominated this node, or by Raft's own timer.
 //!
-//! A *vacancy* is a leader and term whose failure a quorum has confirmed. The *leader lease* is the time after contact
+//! A *vacancy* is a leader and term that appear to be lost. The *leader lease* is the time after contact
 //! with a leader during which a voter rejects other candidates. An openraft *vote* names a term and a candidate, and is
 //! *committed* once that candidate has won. In a *pre-vote*, a node asks whether it could win, without starting a term.
 

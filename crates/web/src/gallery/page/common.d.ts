@@ -1,4 +1,4 @@
-// The types of web/common.js, which the gallery serves as a module.
+// The types of web/src/common.js, which the gallery serves as a module.
 
 /** Requests `/api/PATH`. Rejects with the server's message unless the response is successful. */
 export function call(path: string, options?: RequestInit): Promise<Response>;
