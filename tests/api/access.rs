@@ -4,11 +4,10 @@ use std::fs;
 
 use image_cloud::{AlbumEdit, ImageSource, ShareError, ShareRequest, ShareWarning, UserSession};
 use serde_json::{Value, json};
-use testkit::SharingFixture;
 use testkit::local_pages::PageServerProcess;
 use testkit::p2p::open_session;
 use testkit::share_link::{ShareLinkClient, remaining_views};
-use testkit::test_png;
+use testkit::{SharingFixture, test_png};
 
 use crate::photos::{alice, open_views, save, start};
 

@@ -246,8 +246,7 @@ impl AuditedImageRights {
 
 #[cfg(test)]
 mod tests {
-    use image_cloud_protocol::id::ImageId;
-    use image_cloud_protocol::id::NodeId;
+    use image_cloud_protocol::id::{ImageId, NodeId};
 
     use super::*;
 

@@ -1,12 +1,11 @@
 //! Converts HEIC and AVIF files with an installed program, so that the build needs no video codec.
 
 use std::fs::{self, File};
-use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Once;
 use std::time::Duration;
-use std::{env, thread};
+use std::{env, io, thread};
 
 use data_encoding::HEXLOWER;
 use image_cloud_base::config::secrets::random_bytes;

@@ -219,8 +219,7 @@ mod tests {
 
     use super::ChangeProgress::{Done, Pending, Superseded};
     use super::*;
-    use crate::test_fixtures::status;
-    use crate::test_fixtures::{connect, json_response, start_node};
+    use crate::test_fixtures::{connect, json_response, start_node, status};
 
     fn list(members: &[(u16, u64, MemberRole, &str)]) -> MemberList {
         let members = members.iter().map(|&(node, incarnation, role, address)| MemberStatus {

@@ -83,8 +83,7 @@ mod tests {
     use image_cloud_protocol::id::Incarnation;
 
     use super::*;
-    use crate::test_fixtures::status;
-    use crate::test_fixtures::{connect, identity_json, json_response, rejection, start_node};
+    use crate::test_fixtures::{connect, identity_json, json_response, rejection, start_node, status};
 
     #[tokio::test]
     async fn only_nodes_that_may_hold_the_data_count_as_running() {

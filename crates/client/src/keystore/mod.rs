@@ -23,13 +23,10 @@ use std::sync::OnceLock;
 
 pub use administered_clusters::AdministeredCluster;
 pub(crate) use administered_clusters::query_identity;
-pub use image_catalog::CopyLocation;
-pub use image_catalog::{CatalogEntry, OriginalImageHash};
+pub use image_catalog::{CatalogEntry, CopyLocation, OriginalImageHash};
 pub(crate) use joined_clusters::require_single_cluster;
-pub use leases::OfflineViewLease;
-pub use leases::{ViewLeaseError, ViewLeaseStore};
-pub use records::Records;
-pub use records::{damaged, is_hex_name, read_record};
+pub use leases::{OfflineViewLease, ViewLeaseError, ViewLeaseStore};
+pub use records::{Records, damaged, is_hex_name, read_record};
 pub use request_journal::RequestJournalEntry;
 
 use image_cloud_base::config::secrets::{

@@ -71,8 +71,7 @@ mod tests {
     use image_cloud_protocol::status::NodeState;
 
     use super::*;
-    use crate::test_fixtures::status;
-    use crate::test_fixtures::{connect, json_response, start_node};
+    use crate::test_fixtures::{connect, json_response, start_node, status};
 
     #[tokio::test]
     async fn events_are_merged_by_time_and_returned_once() {

@@ -135,7 +135,8 @@ fn decode_samples(file: &[u8], transformations: png::Transformations) -> ((png::
 
 #[test]
 fn all_color_types_and_depths_round_trip() {
-    use png::{BitDepth::*, ColorType::*};
+    use png::BitDepth::*;
+    use png::ColorType::*;
     let cases = [
         (Grayscale, One, "grey"),
         (Grayscale, Two, "grey"),

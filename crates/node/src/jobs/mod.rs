@@ -6,9 +6,7 @@ mod smoothed_usage;
 mod worker_pool;
 mod workers;
 
-pub(crate) use queue::{Admission, JobStageTimes};
-pub(crate) use queue::{JobAdmissionRequest, JobQueue};
+pub(crate) use queue::{Admission, JobAdmissionRequest, JobQueue, JobStageTimes};
 pub use queue_state::LoadSample;
 pub(crate) use worker_pool::start_pool;
-pub(crate) use workers::WorkerContext;
-pub(crate) use workers::random_bytes;
+pub(crate) use workers::{WorkerContext, random_bytes};

@@ -29,14 +29,13 @@ pub(crate) use copies::ScannedInput;
 pub use error::BatchError;
 pub(crate) use error::is_temporary;
 pub use files::{
-    canonical, directory_of, list_folder, read_first_bytes, read_intact, read_native_header, read_sealed, stem,
+    canonical, directory_of, file_name, is_pipe, list_folder, read_any_image, read_first_bytes, read_intact,
+    read_native_header, read_original, read_prefix, read_sealed, stem,
 };
-pub use files::{file_name, is_pipe, read_any_image, read_original, read_prefix};
 pub use inputs::{BatchInputs, FromFile};
 pub use other_kind::is_sealed_input;
 pub use outputs::BatchOutputs;
-pub use plan::{Entry, EntryKind, id_prefix, plan};
-pub use plan::{FailedInput, PlannedImage, SkipReason, SkippedFile, Wanted};
+pub use plan::{Entry, EntryKind, FailedInput, PlannedImage, SkipReason, SkippedFile, Wanted, id_prefix, plan};
 pub(crate) use record::{BatchRecord, SavedFile};
 pub use runner::{Turn, run_in_order};
 pub(crate) use scan::MIN_ID_DIGITS;

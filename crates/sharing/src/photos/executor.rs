@@ -26,9 +26,8 @@ use super::record::Record;
 use super::step::{Effect, Step, yield_to_new_blocks};
 use super::warning::RecordWarning;
 use super::world::{Holder, Input, Link, World};
-use crate::AlbumStore;
 use crate::owned_images::is_unusable;
-use crate::{DecryptedShareLink, SharingError, UserSession};
+use crate::{AlbumStore, DecryptedShareLink, SharingError, UserSession};
 
 /// An owner's photos, as one command sees them.
 pub struct Photos<'a> {

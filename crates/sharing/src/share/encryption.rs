@@ -13,13 +13,12 @@ use image_cloud_protocol::rights::ViewBalance;
 use image_cloud_protocol::user::UnixMillis;
 
 use super::{Execution, ImageSource, ShareError, ShareWarning, SharedImage, blocking};
-use crate::PreviewCache;
 use crate::output_file::OutputDestination;
 use crate::photos::entry::{Contents, Entry};
 use crate::photos::plan::{Cleaning, GiftUpdate, Plan};
 use crate::photos::step::Step;
 use crate::photos::world::CopyState;
-use crate::{ShareOptions, SharingError};
+use crate::{PreviewCache, ShareOptions, SharingError};
 
 /// What a new copy holds.
 struct Payload {

@@ -9,10 +9,9 @@ use image_cloud_protocol::inbox::InboxRequest;
 use super::error::quote;
 use super::upload::Storage;
 use super::{Execution, SentOffer, ShareError, ShareWarning, SharedImage, blocking};
-use crate::PreviewCache;
 use crate::photos::plan::{Delivery, GiftUpdate, Target};
 use crate::photos::step::Step;
-use crate::{PreviewMetadata, SharingError};
+use crate::{PreviewCache, PreviewMetadata, SharingError};
 
 impl Execution<'_> {
     pub(super) async fn deliver(&self, delivery: &Delivery, known_blocks: usize) -> Result<SharedImage, ShareError> {

@@ -2,8 +2,7 @@ use image_cloud_protocol::kv::KvItem;
 use image_cloud_protocol::problem_details::ProblemDetails;
 
 use super::*;
-use crate::test_fixtures::status;
-use crate::test_fixtures::{connect, json_response, rejection, response, start_node};
+use crate::test_fixtures::{connect, json_response, rejection, response, start_node, status};
 
 /// Serves a store in which `color` and `..` have the same value and revisions.
 fn store(path: &str) -> Vec<u8> {

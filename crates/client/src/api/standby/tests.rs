@@ -3,8 +3,7 @@ use image_cloud_protocol::membership::{MemberList, MemberStatus};
 use image_cloud_protocol::network_faults::NetworkLinkFault;
 
 use super::*;
-use crate::test_fixtures::status;
-use crate::test_fixtures::{connect, json_response, start_node};
+use crate::test_fixtures::{connect, json_response, start_node, status};
 
 /// Nodes 1 to 7 are voters, and node 8 is a learner.
 fn member_list() -> MemberList {

@@ -15,8 +15,7 @@ mod text;
 pub(crate) use self::attributes::STYLE;
 pub(crate) use self::figure::legend;
 use self::shape::Shape;
-pub(crate) use self::shape::escape;
-pub(crate) use self::shape::{Fill, Point, Stroke};
+pub(crate) use self::shape::{Fill, Point, Stroke, escape};
 #[cfg(test)]
 pub(crate) use self::text::assert_readable;
 pub(crate) use self::text::{text_width, wrap_label};
