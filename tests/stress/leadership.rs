@@ -328,7 +328,7 @@ async fn overloaded_coordinator_transfers_leadership() {
     let result = election_result(&cluster, second).await;
     assert_eq!((result.cause, result.caller), (ElectionCause::LessLoaded, Some(first.node)));
     let transfer = cluster.events(first.node.0).await.into_iter().find_map(|event| match event.what {
-        NodeEventKind::HandedOver { coordinator, to, cause, .. } => Some((coordinator, to, cause)),
+        NodeEventKind::Transferred { coordinator, to, cause, .. } => Some((coordinator, to, cause)),
         _ => None,
     });
     assert_eq!(transfer, Some((first, second.node, ElectionCause::LessLoaded)));

@@ -54,7 +54,7 @@ async fn transfer_survives_leader_and_relay_crashes() {
     drop(alice);
     let _alice = serve(&fixture, "alice").await;
     let relay_node = wait_for("Alice is connected to a live relay node", async || {
-        let node = bob.inbox_item(2).await.ok()?.letter.presence?.node?.0;
+        let node = bob.inbox_item(2).await.ok()?.item.presence?.node?.0;
         fixture.cluster.status(node).await.map(|_| node)
     })
     .await;

@@ -157,7 +157,7 @@ mod tests {
             (report.metrics.success_rate, report.totals.requests) = (rate, 1000);
             report.metrics.latency_ms.as_mut().unwrap().p50 = p50;
         }
-        let text = compare_single(before.clone().with_derived_conditions(), after.clone().with_derived_conditions());
+        let text = compare_single(before.with_derived_conditions(), after.with_derived_conditions());
         assert!(text.contains("+1.00 pt   inconclusive (±2.75 pt)"), "{text}");
         assert!(text.contains("+3.9%"), "{text}");
     }

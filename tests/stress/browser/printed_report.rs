@@ -88,7 +88,7 @@ fn enlarge(report: &mut RunReport) {
         standings.resize(MAX_MEMBERS, standings[0].clone());
     }
     report.failures.resize(40, report.failures[0].clone());
-    report.pictures[0].name = "W".repeat(255);
+    report.images[0].name = "W".repeat(255);
 }
 
 #[tokio::test(flavor = "multi_thread")]

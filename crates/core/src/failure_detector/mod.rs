@@ -217,7 +217,7 @@ impl FailureDetector {
             }
             FailureDetectorInput::Resumed => self.handle_resume(now, &mut effects),
             FailureDetectorInput::VerdictRequested { round, node } => {
-                self.handle_verdict_request(now, round, node, &mut effects)
+                self.handle_verdict_request(now, round, node, &mut effects);
             }
             FailureDetectorInput::Peers(peers) => self.replace_peers(peers),
             FailureDetectorInput::Follows { leader } => self.follow_leader(now, leader, &mut effects),

@@ -80,12 +80,12 @@ fn secrets_come_from_the_named_files() {
     let secrets = config.node_secrets(NodeId(1)).unwrap();
     let directory = config.secrets_directory();
     let option = |name: &str, file: &str| format!("--{name}={}", directory.join(file).display());
-    let arguments = DemoArguments::from(parse_arguments(&[
+    let arguments = parse_arguments(&[
         "--attach=https://h:1",
         &option("cluster-key", CLUSTER_KEY_FILE),
         &option("ca", CA_CERT_FILE),
         &option("admin-token-file", ADMIN_TOKEN_FILE),
-    ]));
+    ]);
     let plan = arguments.resolve().unwrap();
     assert_eq!(plan.cluster_key, Some(secrets.cluster_key));
     assert_eq!(plan.credentials.authorities, read_certificates(&directory.join(CA_CERT_FILE)).unwrap());

@@ -47,7 +47,7 @@ impl Side {
         if !self.is_repeated {
             estimate.error = per_second.and_then(|metric| standard_error(&self.runs[0], metric));
         }
-        let load = self.runs.iter().map(|run| MeasuredLoad::of(run)).reduce(MeasuredLoad::combine)?;
+        let load = self.runs.iter().map(MeasuredLoad::of).reduce(MeasuredLoad::combine)?;
         Some(Measurement { median, evidence: Evidence { estimate, load } })
     }
 

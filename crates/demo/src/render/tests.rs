@@ -36,7 +36,7 @@ fn percentiles_are_in_the_order_of_their_headers() {
     let expected = ["successful 300 1.00 2.00 3.00 4.00 5.00 6.00 7.00 8.00", "above): p99, p99.9."];
     assert_phrases(&sections::latencies(&report).to_text(), &expected);
     assert_phrases(
-        &render_run_summary(&report.clone().with_derived_conditions(), true, ColorMode::Off),
+        &render_run_summary(&report.with_derived_conditions(), true, ColorMode::Off),
         &["2.00 ms 3.00 ms 5.00 ms 6.00 ms"],
     );
 }

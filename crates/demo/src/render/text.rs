@@ -141,7 +141,7 @@ mod tests {
     #[test]
     fn text_report_matches_snapshot() {
         let report = sample_report();
-        let text = render_run_report(&report.clone().with_derived_conditions());
+        let text = render_run_report(&report.with_derived_conditions());
         let expected = include_str!("text_snapshot.txt");
         assert!(text == expected, "the report changed; if that is intended, update text_snapshot.txt to:\n{text}");
     }

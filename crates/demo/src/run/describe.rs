@@ -31,7 +31,7 @@ pub(crate) fn describe_run(
     let own_nodes = &plan.own_nodes;
     let arguments = &plan.arguments;
     let node_jobs = own_nodes.as_ref().map(|own| own.jobs.as_slice()).unwrap_or_default();
-    let conditions = RunConditions::new(&arguments, node_jobs);
+    let conditions = RunConditions::new(arguments, node_jobs);
     let mut run = LoadTestSettings {
         id,
         nodes: node_urls.len(),

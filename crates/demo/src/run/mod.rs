@@ -257,8 +257,8 @@ mod tests {
         ] {
             let responses =
                 [(7, "a"), second_state].map(|(commit, hash)| StateHashResponse { commit, hash: hash.to_owned() });
-            let mut report = RunReport::default();
-            report.replicas = ReplicaComparison::new(&nodes, &nodes.into_iter().zip(responses).collect());
+            let replicas = ReplicaComparison::new(&nodes, &nodes.into_iter().zip(responses).collect());
+            let report = RunReport { replicas, ..RunReport::default() };
             assert_eq!(exit_code(&parse_arguments(&[]), &report, true), code, "{line}");
             let summary = summary::render_run_summary(&report, true, terminal::ColorMode::Off);
             assert!(summary.contains(&format!("\nReplicas   {line}\n")), "{summary}");

@@ -135,7 +135,7 @@ async fn start_and_connect(plan: RunPlan) -> Result<(PreparedLoadTest, RunManife
     let directory = run_directory::create(arguments.out.as_deref(), &run_id)?;
 
     let TargetNodes { local_cluster, client_settings } = start_or_find_nodes(&plan, &run_id, &directory, echo).await?;
-    check_down_leaves_a_node(&arguments, client_settings.nodes.len())?;
+    check_down_leaves_a_node(arguments, client_settings.nodes.len())?;
 
     let node_urls = client_settings.nodes.iter().map(|node| node.url.clone()).collect();
     let mut manifest = describe_run(&plan, run_id, host.clone(), node_urls, &images);
@@ -152,8 +152,8 @@ async fn start_and_connect(plan: RunPlan) -> Result<(PreparedLoadTest, RunManife
     let max_in_flight = max_in_flight(arguments, manifest.run.nodes, open_file_limit);
     let upload_limit = (max_in_flight * CONNECTIONS_PER_REQUEST) as usize;
     let load_settings = ClientSettings { upload_limit, ..client_settings.clone() };
-    let cluster = connect(load_settings.clone(), &arguments)?;
-    let load_client = connect_load_client(load_settings, &arguments)?;
+    let cluster = connect(load_settings.clone(), arguments)?;
+    let load_client = connect_load_client(load_settings, arguments)?;
     let observer = Arc::new(DemoClusterObserver::new(client_settings.clone()).context("cannot set up the client")?);
     let page = if arguments.no_page {
         None

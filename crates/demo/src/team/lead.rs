@@ -65,7 +65,7 @@ pub async fn lead(arguments: &DemoArguments, signals: &ShutdownSignalWatcher) ->
     board.state.lock().is_transferring = false;
     let run_end = collected.and_then(|records| {
         let Some(records) = records else { return Ok(RunEnd::InterruptedBeforeStart) };
-        let exit_code = lead.publish_report(records, &run_id, &arguments)?;
+        let exit_code = lead.publish_report(records, &run_id, arguments)?;
         Ok(RunEnd::Reported { exit_code })
     });
 

@@ -98,7 +98,7 @@ mod tests {
         let sizes = shares.each_ref().map(|share| (share.arguments.clients, share.arguments.rate.unwrap()));
         assert_eq!(sizes, [(4, 20.0), (3, 15.0), (3, 15.0)]);
         let [.., RunPlan { arguments, seed, .. }] = &shares;
-        let conditions = |arguments: &DemoArguments| RunConditions::new(&arguments, &[]);
+        let conditions = |arguments: &DemoArguments| RunConditions::new(arguments, &[]);
         assert_eq!(conditions(arguments), conditions(&lead));
         assert_eq!((*seed, arguments.op, arguments.verify), (99, lead.op, ResponseVerifyMode::Sample(10)));
         assert_eq!((&arguments.images, &arguments.out), (&None, &None));

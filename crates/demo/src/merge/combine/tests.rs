@@ -234,7 +234,7 @@ fn merged_report_lists_each_run_and_its_problems() {
     assert_eq!((report.run.partial, report.run.failures.as_str()), (true, "scenario"));
     assert_eq!(report.generator_limits.len(), 1);
     let expected = ["a +0.0 s 10.0 s 50 2", "b +2.0 s 10.0 s 50 3", "b: Verification", "one run was interrupted"];
-    assert_phrases(&render_run_report(&report.clone().with_derived_conditions()), &expected);
+    assert_phrases(&render_run_report(&report.with_derived_conditions()), &expected);
 }
 
 #[test]

@@ -101,7 +101,7 @@ mod tests {
             let mut report = sample_report();
             report.metrics.requests_per_sec = rate;
             report.run.partial = true;
-            Side::single(name.to_owned(), report.clone().with_derived_conditions())
+            Side::single(name.to_owned(), report.with_derived_conditions())
         });
         let (_, page) = render_files(&Comparison::of(sides.each_ref()), sides, String::new(), 0).remove(0);
         assert!(page.contains("new compared with old"), "{page}");
