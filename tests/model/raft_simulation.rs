@@ -121,7 +121,7 @@ async fn follower_outage_scenario(world: SimWorld, outage: FollowerOutageKind) -
         FollowerOutageKind::NeverStarted => {}
         FollowerOutageKind::Killed => world.crash(follower),
         FollowerOutageKind::Partitioned => world.isolate(follower, true),
-        FollowerOutageKind::LeaderMuted => leader_group.set_silent(true),
+        FollowerOutageKind::LeaderMuted => leader_group.set_muted(true),
     }
     world.propose(leader, command_id + 1);
     let before = world.request_count(leader, follower);
@@ -132,7 +132,7 @@ async fn follower_outage_scenario(world: SimWorld, outage: FollowerOutageKind) -
     match outage {
         FollowerOutageKind::NeverStarted | FollowerOutageKind::Killed => world.start(follower).await,
         FollowerOutageKind::Partitioned => world.heal_network(),
-        FollowerOutageKind::LeaderMuted => leader_group.set_silent(false),
+        FollowerOutageKind::LeaderMuted => leader_group.set_muted(false),
     }
     // A request sent during the partition may take up to one second to time out.
     let catch_up_ms = if let FollowerOutageKind::Partitioned = outage { 1_200 } else { 200 };

@@ -139,7 +139,7 @@ pub enum NodeLifecycleEffect {
         /// Number of entries that this node has applied.
         applied: u64,
         /// Response timeout. A later response is ignored.
-        limit: Duration,
+        timeout: Duration,
     },
     /// Adopt the coordinator and the placement table from the response.
     Adopt(StateSyncResponse),
@@ -447,8 +447,8 @@ impl NodeLifecycle {
         } else if let Some(peer) = next_peer {
             // If this is the only peer, it is queried again after the timeout. A late response to the first request is
             // then still accepted, so keep the request open for twice as long.
-            let limit = 2 * response_timeout;
-            effects.push(NodeLifecycleEffect::AskStateSync { peer, applied: self.applied, limit });
+            let timeout = 2 * response_timeout;
+            effects.push(NodeLifecycleEffect::AskStateSync { peer, applied: self.applied, timeout });
             search.in_flight = Some(InFlightRequest { peer, sent_at: now });
         } else {
             search.in_flight = None;

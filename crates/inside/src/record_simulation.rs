@@ -464,7 +464,7 @@ impl SimulationRecorder {
             NodeCoreEffect::Election(Election::CampaignRefused { why, .. }) => {
                 ("fails to win the election".to_owned(), format!("{why}."))
             }
-            NodeCoreEffect::Election(Election::FallSilent) => (
+            NodeCoreEffect::Election(Election::Mute) => (
                 "stops sending heartbeats".to_owned(),
                 "It is the leader but cannot reach a majority. It cannot commit entries, so it lets the other nodes \
                  elect a new leader."

@@ -304,7 +304,7 @@ impl ElectionHistory {
                 }
             }
             ElectionEffect::CampaignRefused { .. } => self.was_rejected[node_index] = true,
-            ElectionEffect::SpeakAgain => self.record_goal(ModelCoverageGoal::HeartbeatsResumed),
+            ElectionEffect::Unmute => self.record_goal(ModelCoverageGoal::HeartbeatsResumed),
             ElectionEffect::Transfer { to, .. } => {
                 self.require(ElectionInvariant::TransferTargetIsCaughtUp, raft.has_all_committed(index_of(to.node)));
             }

@@ -336,8 +336,8 @@ impl ElectionModelState {
                 ElectionEffect::Campaign { campaign, term, .. } => {
                     self.pending_campaigns[node_index] = Some(PendingCampaign { kind: campaign, term });
                 }
-                ElectionEffect::FallSilent => self.is_muted[node_index] = true,
-                ElectionEffect::SpeakAgain => self.is_muted[node_index] = false,
+                ElectionEffect::Mute => self.is_muted[node_index] = true,
+                ElectionEffect::Unmute => self.is_muted[node_index] = false,
                 ElectionEffect::Transfer { to, term, .. } => {
                     self.pending_transfers[node_index] = Some((index_of(to.node), term));
                 }

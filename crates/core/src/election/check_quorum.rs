@@ -123,7 +123,7 @@ impl Election {
         }
         let is_silent = self.is_silent();
         if is_silent != was_silent {
-            effects.push(if is_silent { ElectionEffect::FallSilent } else { ElectionEffect::SpeakAgain });
+            effects.push(if is_silent { ElectionEffect::Mute } else { ElectionEffect::Unmute });
         }
     }
 

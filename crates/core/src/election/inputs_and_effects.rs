@@ -168,7 +168,7 @@ pub enum ElectionEffect {
         term: Term,
         cause: ElectionCause,
         /// Whether to wait for in-flight entries to reach the target. `false` if replication is stalled.
-        with_entries: bool,
+        waits_for_entries: bool,
     },
     /// Log and record a completed leadership transfer. A transfer that completes an election is reported in
     /// [`ElectionEffect::Decided`] instead.
@@ -190,9 +190,9 @@ pub enum ElectionEffect {
     CoordinatorLost,
     /// This leader lost contact with its quorum: stop sending appends and throttle heartbeats to one per second, so
     /// that the other nodes can elect a new coordinator. Keep responding to probes, queries and vote requests.
-    FallSilent,
+    Mute,
     /// This node regained its quorum or is no longer leader: resume normal appends and heartbeats.
-    SpeakAgain,
+    Unmute,
     /// This node won an election and completed its last step: print, log and record the result. Emitted once, on the
     /// winner only.
     Decided(ElectionResult),

@@ -36,7 +36,7 @@ impl Election {
         // A leader without a quorum becomes *silent*: it sends no appends (`check_quorum.rs`). A leader whose transfer
         // has timed out is *stuck*: it rejects writes (`leadership_transfer.rs`). Both conditions end with its term.
         if self.is_silent() {
-            effects.push(ElectionEffect::SpeakAgain);
+            effects.push(ElectionEffect::Unmute);
         }
         if self.transfer == TransferState::Stuck {
             self.transfer = TransferState::Idle;

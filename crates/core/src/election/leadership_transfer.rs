@@ -110,7 +110,7 @@ impl Election {
         let term = leadership.term;
         effects
             .push(ElectionEffect::Send { to: to.node, message: ElectionMessage::Transferring { leadership, cause } });
-        effects.push(ElectionEffect::Transfer { to, term, cause, with_entries: waits_for_entries });
+        effects.push(ElectionEffect::Transfer { to, term, cause, waits_for_entries: waits_for_entries });
         self.policy.record_start(now, reason, &self.settings);
         self.mark_transfer_requested(now, Transfer { to, term, purpose: Purpose::Policy(reason) });
     }
@@ -149,7 +149,12 @@ impl Election {
                 if now >= *deadline || !self.is_worth_waiting_for(now, transfer) {
                     self.abandon_transfer(now, effects);
                 } else if self.can_take_over(now, to) {
-                    effects.push(ElectionEffect::Transfer { to, term, cause: COMPLETED_ELECTION, with_entries: true });
+                    effects.push(ElectionEffect::Transfer {
+                        to,
+                        term,
+                        cause: COMPLETED_ELECTION,
+                        waits_for_entries: true,
+                    });
                     self.mark_transfer_requested(now, transfer.clone());
                 }
             }

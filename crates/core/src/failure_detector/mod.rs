@@ -88,8 +88,8 @@ pub enum FailureDetectorInput {
     /// Sparse heartbeats end at `from`, because this node has lost the coordinator. Only followers of the same
     /// coordinator use that rate.
     FullRate { from: MonotonicTime },
-    /// This node is the coordinator. Other peers are not suspected before their first heartbeat, but a coordinator that
-    /// is known only from another node's report may already have failed.
+    /// Names the coordinator. Other peers are not suspected before their first heartbeat, but a coordinator that is
+    /// known only from another node's report may already have failed.
     Coordinator(NodeId),
     /// A peer's heartbeat connection was closed.
     Closed { node: NodeId },
@@ -132,9 +132,9 @@ pub enum FailureDetectorEffect {
     Probe {
         node: NodeId,
         /// Delay before the attempt.
-        after: Duration,
+        delay: Duration,
         /// Connect timeout.
-        limit: Duration,
+        timeout: Duration,
     },
     /// The node is now suspected.
     Suspected {
@@ -338,7 +338,7 @@ impl FailureDetector {
     }
 
     fn probe_effect(&self, node: NodeId, delay: Duration) -> FailureDetectorEffect {
-        FailureDetectorEffect::Probe { node, after: delay, limit: self.settings.probe_timeout }
+        FailureDetectorEffect::Probe { node, delay, timeout: self.settings.probe_timeout }
     }
 
     fn handle_probe_outcome(

@@ -35,8 +35,8 @@ fn run_ticks(detector: &mut FailureDetector, start_ms: u64, end_ms: u64) -> Vec<
 fn probe(delay_ms: u64) -> FailureDetectorEffect {
     FailureDetectorEffect::Probe {
         node: NODE_1,
-        after: Duration::from_millis(delay_ms),
-        limit: Duration::from_millis(10),
+        delay: Duration::from_millis(delay_ms),
+        timeout: Duration::from_millis(10),
     }
 }
 

@@ -27,7 +27,7 @@ fn sync_response(node: NodeId, commit: u64) -> StateSyncResponse {
 fn recovering_node() -> NodeLifecycle {
     let mut recovery = NodeLifecycle::new(settings(), at(0));
     let effects = recovery.step(at(0), NodeLifecycleInput::Coordinator(leadership(LEADER)));
-    assert_eq!(effects, [NodeLifecycleEffect::AskStateSync { peer: LEADER, applied: 0, limit: SYNC_TIMEOUT }]);
+    assert_eq!(effects, [NodeLifecycleEffect::AskStateSync { peer: LEADER, applied: 0, timeout: SYNC_TIMEOUT }]);
     recovery
 }
 
@@ -76,13 +76,13 @@ fn sync_falls_back_to_active_peer() {
     assert_eq!(recovery.step(at(199), NodeLifecycleInput::Tick), []);
     assert_eq!(
         recovery.step(at(200), NodeLifecycleInput::Tick),
-        [NodeLifecycleEffect::AskStateSync { peer: PEER, applied: 0, limit: SYNC_TIMEOUT }]
+        [NodeLifecycleEffect::AskStateSync { peer: PEER, applied: 0, timeout: SYNC_TIMEOUT }]
     );
     // The coordinator's response is too late, because the node has since queried the other peer.
     assert_eq!(recovery.step(at(201), NodeLifecycleInput::Synced(sync_response(LEADER, 0))), []);
     assert_eq!(
         recovery.step(at(400), NodeLifecycleInput::Tick),
-        [NodeLifecycleEffect::AskStateSync { peer: LEADER, applied: 0, limit: SYNC_TIMEOUT }]
+        [NodeLifecycleEffect::AskStateSync { peer: LEADER, applied: 0, timeout: SYNC_TIMEOUT }]
     );
 }
 
@@ -95,7 +95,7 @@ fn response_from_inactive_node_is_ignored() {
     assert_eq!(recovery.step(at(21), NodeLifecycleInput::Tick), [], "the retry is delayed");
     assert_eq!(
         recovery.step(at(22), NodeLifecycleInput::Tick),
-        [NodeLifecycleEffect::AskStateSync { peer: PEER, applied: 0, limit: SYNC_TIMEOUT }]
+        [NodeLifecycleEffect::AskStateSync { peer: PEER, applied: 0, timeout: SYNC_TIMEOUT }]
     );
 }
 
@@ -135,7 +135,7 @@ fn leaderless_node_accepts_jobs_after_timeout_and_syncs_later() {
     assert_eq!(recovery.state_for_elections(), NodeState::Recovering, "the node is not in sync for election purposes");
 
     let effects = recovery.step(at(5000), NodeLifecycleInput::Coordinator(leadership(LEADER)));
-    assert_eq!(effects, [NodeLifecycleEffect::AskStateSync { peer: LEADER, applied: 0, limit: SYNC_TIMEOUT }]);
+    assert_eq!(effects, [NodeLifecycleEffect::AskStateSync { peer: LEADER, applied: 0, timeout: SYNC_TIMEOUT }]);
     let effects = recovery.step(at(5001), NodeLifecycleInput::Synced(sync_response(LEADER, 0)));
     assert_eq!(
         effects[1],
@@ -172,7 +172,7 @@ fn recovery_counts_missed_entries() {
         recovery.step(at(1100), NodeLifecycleInput::FailureOver),
         [
             state_change(NodeState::Failed, NodeState::Recovering, "simulated failure ended"),
-            NodeLifecycleEffect::AskStateSync { peer: LEADER, applied: 3, limit: SYNC_TIMEOUT },
+            NodeLifecycleEffect::AskStateSync { peer: LEADER, applied: 3, timeout: SYNC_TIMEOUT },
         ]
     );
     recovery.step(at(1110), NodeLifecycleInput::Synced(sync_response(LEADER, 9)));
@@ -204,7 +204,7 @@ fn leader_must_reconfirm_leadership_after_failure() {
     let effects = deposed.step(at(1301), NodeLifecycleInput::Coordinator(leadership(LEADER)));
     assert_eq!(
         effects,
-        [NodeLifecycleEffect::AskStateSync { peer: LEADER, applied: 2, limit: SYNC_TIMEOUT }],
+        [NodeLifecycleEffect::AskStateSync { peer: LEADER, applied: 2, timeout: SYNC_TIMEOUT }],
         "the node immediately syncs with its successor"
     );
 }

@@ -59,10 +59,10 @@ pub trait NodeHost {
 pub fn execute(host: &impl NodeHost, effect: &NodeCoreEffect) {
     match *effect {
         NodeCoreEffect::Election(ref effect) => execute_election(host, effect),
-        NodeCoreEffect::Detector(FailureDetectorEffect::Probe { node, after: delay, limit: timeout }) => {
+        NodeCoreEffect::Detector(FailureDetectorEffect::Probe { node, delay, timeout }) => {
             start_probe(host, node, delay, timeout);
         }
-        NodeCoreEffect::Lifecycle(NodeLifecycleEffect::AskStateSync { peer, applied, limit: timeout }) => {
+        NodeCoreEffect::Lifecycle(NodeLifecycleEffect::AskStateSync { peer, applied, timeout }) => {
             let request = StateSync { node: host.raft().me().node, applied };
             let pending_response = host.sync_state(peer, request, timeout);
             host.spawn(Box::pin(async move {
@@ -107,10 +107,10 @@ fn execute_election(host: &impl NodeHost, effect: &ElectionEffect) {
         ElectionEffect::Campaign { campaign, term, vacancy, ref members } => {
             start_campaign(host, campaign, term, vacancy, members);
         }
-        ElectionEffect::Transfer { to, term, with_entries: waits_for_entries_in_flight, .. } => {
+        ElectionEffect::Transfer { to, term, waits_for_entries, .. } => {
             let raft = host.raft().clone();
             host.spawn(Box::pin(async move {
-                let result = if waits_for_entries_in_flight {
+                let result = if waits_for_entries {
                     raft.transfer_leadership(to).await
                 } else {
                     raft.force_transfer_leadership(to).await
@@ -121,9 +121,9 @@ fn execute_election(host: &impl NodeHost, effect: &ElectionEffect) {
                 }
             }));
         }
-        ElectionEffect::FallSilent | ElectionEffect::SpeakAgain => {
-            let is_muted = *effect == ElectionEffect::FallSilent;
-            host.raft().set_silent(is_muted);
+        ElectionEffect::Mute | ElectionEffect::Unmute => {
+            let is_muted = *effect == ElectionEffect::Mute;
+            host.raft().set_muted(is_muted);
             host.set_muted(is_muted);
         }
         // Native elections are Raft's own, which serve as a fallback.

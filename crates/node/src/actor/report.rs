@@ -55,7 +55,7 @@ impl NodeActor {
     ///
     /// Retries are not logged. A retry that succeeds is recorded as a `CoordinatorKnown` event.
     fn is_quorum_retry(&self, effect: &ElectionEffect, previous_coordinator: Option<ElectedCoordinator>) -> bool {
-        let pauses_or_resumes = matches!(effect, ElectionEffect::FallSilent | ElectionEffect::SpeakAgain);
+        let pauses_or_resumes = matches!(effect, ElectionEffect::Mute | ElectionEffect::Unmute);
         pauses_or_resumes && previous_coordinator.is_none() && self.shared.view().coordinator.is_none()
     }
 
@@ -75,13 +75,13 @@ impl NodeActor {
                 let event = NodeEventKind::Transferred { coordinator: from, to, cause, took_micros };
                 shared.record(Level::Info, event);
             }
-            ElectionEffect::FallSilent => detail!(
+            ElectionEffect::Mute => detail!(
                 Warn,
                 "node {}: lost contact with a quorum and cannot commit; pausing heartbeats so that peers can elect a \
                  new leader",
                 self.node_id()
             ),
-            ElectionEffect::SpeakAgain => detail!(Warn, "node {}: resuming heartbeats", self.node_id()),
+            ElectionEffect::Unmute => detail!(Warn, "node {}: resuming heartbeats", self.node_id()),
             ElectionEffect::NativeElections(toggle) => {
                 let state = if toggle == RaftElectionToggle::On { "on" } else { "off" };
                 detail!(Info, "node {}: fallback to standard Raft elections is {state}", self.node_id());

@@ -110,7 +110,7 @@ pub(crate) struct RaftClientFactory {
     pub transport: Arc<dyn RaftTransport>,
     /// Records the votes that this node receives and counts the election messages that it sends.
     pub vote_tracker: Arc<VoteTracker>,
-    /// While set, this node sends no appends. See `RaftGroup::set_silent`.
+    /// While set, this node sends no appends. See `RaftGroup::set_muted`.
     pub is_muted: Arc<AtomicBool>,
     /// Round-trip time of the latest heartbeat.
     pub round_trip_micros: Arc<AtomicU64>,

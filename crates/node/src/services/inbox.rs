@@ -24,8 +24,8 @@ use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 use image_cloud_protocol::user::UnixMillis;
 
 use super::blobs::BlobService;
-use super::headers::{DecryptedImageHeader, HeaderService};
 use super::ledger::{LedgerService, to_inbox_response};
+use super::sealed_headers::{DecryptedImageHeader, HeaderService};
 use super::signature::AuthenticatedUser;
 
 /// Size of a key sealed for a recipient: encapsulated key, ciphertext and tag.

@@ -3,7 +3,6 @@
 
 pub mod backup;
 mod blobs;
-mod headers;
 mod health_warnings;
 pub mod hold_backoff;
 mod inbox;
@@ -14,6 +13,7 @@ pub mod members;
 mod node_handle;
 mod owners;
 mod rights;
+mod sealed_headers;
 mod secrets;
 mod share_links;
 mod signature;
@@ -23,7 +23,6 @@ pub(crate) use blobs::{
     BlobCounters, BlobDirectoryContents, BlobDiskGuard, BlobDownload, BlobLimits, BlobReport, BlobService, BlobStore,
     BlobWriter, Bucket, blob_search_path, claim_blob_directory, store_problem,
 };
-pub(crate) use headers::HeaderService;
 pub(crate) use health_warnings::{SLOW_DISK_WARNING, health_warnings, slow_disk_warning};
 pub(crate) use inbox::InboxService;
 pub(crate) use invitations::InvitationService;
@@ -34,6 +33,7 @@ pub use node_handle::ReadinessKind;
 pub(crate) use node_handle::{Node, RequestLimits, ShareLinkBaseUrl, new_request_id};
 pub(crate) use owners::OwnerService;
 pub(crate) use rights::RightsService;
+pub(crate) use sealed_headers::HeaderService;
 pub(crate) use secrets::{AdminTokenStore, ClusterKeyPaths, ClusterKeyStore, KeySync, SharedKeys, TokenSync};
 pub(crate) use share_links::ShareLinkService;
 pub(crate) use signature::{AuthenticatedUser, SignedImageHeader, UnverifiedSignature};

@@ -42,8 +42,8 @@ use image_cloud_protocol::sharing_api::{
 use image_cloud_protocol::units::format::format_duration;
 use image_cloud_protocol::user::UserPublicKeys;
 
-use super::headers::{DecryptedImageHeader, HeaderService};
 use super::ledger::{LedgerService, unexpected_output};
+use super::sealed_headers::{DecryptedImageHeader, HeaderService};
 use super::signature::{AuthenticatedUser, SignedImageHeader};
 
 const MAX_IMAGES_PER_PAGE: usize = 200;

@@ -31,8 +31,8 @@ use image_cloud_protocol::share_links::{
 use image_cloud_protocol::user::UnixMillis;
 
 use super::blobs::{BlobDownload, BlobService};
-use super::headers::{DecryptedImageHeader, HeaderService};
 use super::ledger::{LedgerService, to_inbox_response, unexpected_output};
+use super::sealed_headers::{DecryptedImageHeader, HeaderService};
 use super::signature::AuthenticatedUser;
 
 /// Maximum size of a share link's note: its secret and intended recipient, encrypted for the owner's devices.

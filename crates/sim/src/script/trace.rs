@@ -285,8 +285,8 @@ fn describe_effect(effect: &NodeCoreEffect) -> Option<String> {
         }
         Election(ElectionEffect::TransferRefused { why, .. }) => format!("cannot transfer leadership: {why}"),
         Election(ElectionEffect::NativeElections(toggle)) => format!("turns Raft's own elections {toggle:?}"),
-        Election(ElectionEffect::FallSilent) => "mutes itself".to_owned(),
-        Election(ElectionEffect::SpeakAgain) => "unmutes itself".to_owned(),
+        Election(ElectionEffect::Mute) => "mutes itself".to_owned(),
+        Election(ElectionEffect::Unmute) => "unmutes itself".to_owned(),
         Election(ElectionEffect::Alarm(text)) => format!("raises an alarm: {text}"),
         Election(ElectionEffect::Waiting { missing }) => {
             format!("waits for{}", missing.iter().map(|node| format!(" n{node}")).collect::<Vec<_>>().concat())

@@ -6,7 +6,8 @@
 //! Each node has its own queue, and at most one announcement in flight. Fifty concurrent jobs thus need only a few
 //! requests, and a hung node does not delay the others.
 //!
-//! All nodes' responses to one job are collected in that job's [`Round`], from which `placement.rs` picks the node.
+//! All nodes' responses to one job are collected in that job's [`AnnouncementRound`], from which `placement.rs` picks
+//! the node.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -17,7 +18,7 @@ use image_cloud_protocol::placement::{NodeReport, PlacementHints};
 use image_cloud_protocol::problem_details::ProblemCode;
 use image_cloud_protocol::time::MonotonicTime;
 
-use super::call::{Call, Round};
+use super::call::{AnnouncementRound, Call};
 use super::contact::Health;
 use super::health::TICK_INTERVAL;
 use super::messages::{AnnouncedJob, Announcement, CallId, ClientEffect, ExchangeId};
@@ -347,7 +348,7 @@ impl ClientCore {
     }
 }
 
-impl Round {
+impl AnnouncementRound {
     /// Records a node's result for this round's job, which was at `position` in the announcement.
     fn record_result(&mut self, node: NodeIndex, result: &AnnouncementResult, position: usize) {
         self.pending.retain(|pending| *pending != node);

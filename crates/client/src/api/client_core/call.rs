@@ -52,7 +52,7 @@ pub(super) type Failure = (Option<NodeIndex>, NodeRequestError);
 
 /// The record of one attempt, open or ended.
 #[derive(Debug)]
-pub(super) struct LogEntry {
+pub(super) struct AttemptRecord {
     /// `None` if no node could be chosen.
     pub node: Option<NodeIndex>,
     pub placed_by: JobPlacementSource,
@@ -75,7 +75,7 @@ pub(super) struct Placed {
 
 /// A job's wait for the responses to its announcement.
 #[derive(Debug)]
-pub(super) struct Round {
+pub(super) struct AnnouncementRound {
     pub started_at: MonotonicTime,
     /// Set if the client could choose a node by itself. It then waits only for the coordinator, not for all nodes.
     pub awaited_coordinator: Option<AwaitedCoordinator>,
@@ -125,10 +125,10 @@ pub(super) struct Call {
     pub started_at: MonotonicTime,
     pub wake_at: MonotonicTime,
     pub open: Vec<OpenAttempt>,
-    pub log: Vec<LogEntry>,
+    pub log: Vec<AttemptRecord>,
     /// The next attempt, while it waits for the link or for its placement.
     pub unsent_attempt: Option<ExchangeId>,
-    pub round: Option<Round>,
+    pub round: Option<AnnouncementRound>,
     /// The total time that the call's attempts have waited for room on the client's network link.
     pub link_wait: Duration,
     /// The node of the unsent attempt, while that waits for its turn on the uplink.

@@ -3,8 +3,8 @@
 //! An attempt first reserves room on the link, then gets a node (its *placement*), and is then sent. An attempt that
 //! starts while another one is open is a *hedge*.
 //!
-//! A job is *announced* (described to all nodes) to ask the coordinator for its placement, and a [`Round`] collects the
-//! responses. The *window* limits how many uploads have room, and the retry *budget* limits hedges.
+//! A job is *announced* (described to all nodes) to ask the coordinator for its placement, and a [`AnnouncementRound`]
+//! collects the responses. The *window* limits how many uploads have room, and the retry *budget* limits hedges.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use image_cloud_protocol::time::MonotonicTime;
 use super::ClientCore;
 use super::announcer::Purpose;
 use super::attempt::{Assessment, OpenAttempt, Status};
-use super::call::{Call, Failure, HedgeRace, LogEntry, Placed, Round};
+use super::call::{AnnouncementRound, AttemptRecord, Call, Failure, HedgeRace, Placed};
 use super::hedge::NextAttempt;
 use super::messages::{Attempt, CallId, CallKind, ClientEffect, ExchangeId, JobPlacementSource};
 use super::next_action::Action;
@@ -203,7 +203,7 @@ impl ClientCore {
         match self.place(now, call, next) {
             Placement::Ask { awaited_coordinator, is_urgent } => {
                 let pending = self.announce(now, call, Purpose::Placement { is_urgent });
-                call.round = Some(Round {
+                call.round = Some(AnnouncementRound {
                     started_at,
                     awaited_coordinator,
                     pending,
@@ -227,7 +227,7 @@ impl ClientCore {
                 self.send_in_turn(now, call, id, next, placed);
             }
             Placement::Failed(error) => {
-                call.log.push(LogEntry {
+                call.log.push(AttemptRecord {
                     node: None,
                     placed_by: JobPlacementSource::Client,
                     started_at,
@@ -257,7 +257,13 @@ impl ClientCore {
             return;
         }
         call.link_wait += now.since(at);
-        call.log.push(LogEntry { node: Some(node), placed_by, started_at: now - took, sent_at: now, failure: None });
+        call.log.push(AttemptRecord {
+            node: Some(node),
+            placed_by,
+            started_at: now - took,
+            sent_at: now,
+            failure: None,
+        });
         self.account_for_hedge(call, id, next);
         self.cancel_stuck_attempt(now, call, node);
         self.send(now, call, id, node);

@@ -15,6 +15,7 @@
 //! | Does the call wait, start an attempt or give up? | `next_action` |
 //! | Is a second attempt worthwhile, and does it spend the `budget`? | `hedge` |
 //! | Does the link have room? | `window`, fed by `transfers` |
+//! | Is it the upload's turn on the node's link? | `pacing` |
 //! | Which node gets a job? | `placement`, with an `announcer` per node and the predictions of `estimates` |
 //!
 //! When an attempt ends, `outcome` finishes the call, or `call` recovers from the error.

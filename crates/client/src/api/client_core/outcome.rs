@@ -271,7 +271,7 @@ mod tests {
 
     use super::*;
     use crate::api::ClientSettings;
-    use crate::api::client_core::call::LogEntry;
+    use crate::api::client_core::call::AttemptRecord;
     use crate::api::client_core::{AnnouncedJob, CallKind, CallSpec, JobPlacementSource, RetryRules};
     use crate::api::placement_policy::PlacementPolicy;
 
@@ -286,7 +286,7 @@ mod tests {
         let mut call = Call::new(1, CallSpec { kind, rules, started_at: at(0), preferred: None }, None);
         for (id, started, sent) in [(1, 10, 16), (2, 50, 57), (3, 300, 308), (4, 600, 609), (5, 800, 810)] {
             core.nodes.add(&NodeId(id).to_string(), Some(NodeId(id)));
-            call.log.push(LogEntry {
+            call.log.push(AttemptRecord {
                 node: core.nodes.find_id(NodeId(id)),
                 placed_by: JobPlacementSource::Client,
                 started_at: at(started),

@@ -2,7 +2,7 @@
 //! job waits for its placement whenever that costs little. Otherwise the client chooses, and announces its choice.
 //! With [`PlacementPolicy::Coordinator`], the job waits whatever that costs.
 //!
-//! To ask the coordinator, the client announces the job to all nodes. A [`Round`] collects their responses.
+//! To ask the coordinator, the client announces the job to all nodes. A [`AnnouncementRound`] collects their responses.
 //!
 //! Only a *balanced* job, one that is placed by load, is announced. Other calls take their nodes in a fixed order.
 //! This is the only file of the client core that distinguishes the placement policies.
@@ -12,7 +12,7 @@ use image_cloud_protocol::status::NodeState;
 use image_cloud_protocol::time::MonotonicTime;
 
 use super::ClientCore;
-use super::call::{AwaitedCoordinator, Call, Round};
+use super::call::{AnnouncementRound, AwaitedCoordinator, Call};
 use super::contact::Health;
 use super::estimates::seconds;
 use super::health::TICK_INTERVAL;
@@ -35,8 +35,8 @@ const ASKING_SHARE_OF_JOB: f64 = 0.02;
 const ROUND_TRIPS_IN_QUEUE: f64 = 3.0;
 
 pub(super) enum Placement {
-    /// Announce the job, and start a [`Round`]. An urgent announcement is not held back for batching, because a worker
-    /// is about to be free.
+    /// Announce the job, and start a [`AnnouncementRound`]. An urgent announcement is not held back for batching,
+    /// because a worker is about to be free.
     Ask {
         /// `None` if the client has no choice of its own to fall back on, and therefore listens to all nodes.
         awaited_coordinator: Option<AwaitedCoordinator>,
@@ -191,7 +191,13 @@ impl ClientCore {
 
     /// Follows the coordinator's placement as soon as it arrives. Without one, the client chooses once no useful
     /// response is outstanding.
-    fn evaluate_round(&self, now: MonotonicTime, round: &Round, size: JobSize, candidates: &[NodeIndex]) -> Placement {
+    fn evaluate_round(
+        &self,
+        now: MonotonicTime,
+        round: &AnnouncementRound,
+        size: JobSize,
+        candidates: &[NodeIndex],
+    ) -> Placement {
         let assigned = self.coordinator_placement(round).filter(|node| candidates.contains(node));
         if let Some(node) = assigned
             && self.nodes.health_for(now, node, size.work) < Health::Failing
@@ -228,7 +234,12 @@ impl ClientCore {
     }
 
     /// Returns when the last useful response of a round is due, or `None` if none is outstanding.
-    fn round_deadline(&self, now: MonotonicTime, round: &Round, candidates: &[NodeIndex]) -> Option<MonotonicTime> {
+    fn round_deadline(
+        &self,
+        now: MonotonicTime,
+        round: &AnnouncementRound,
+        candidates: &[NodeIndex],
+    ) -> Option<MonotonicTime> {
         if let Some(coordinator) = round.awaited_coordinator {
             return round.pending.contains(&coordinator.node).then_some(coordinator.until);
         }
@@ -245,7 +256,7 @@ impl ClientCore {
 
     /// Returns the node that the coordinator has assigned. Responses may name different coordinators, so the one with
     /// the highest term counts, and only if its own response confirms that it is the coordinator of that term.
-    fn coordinator_placement(&self, round: &Round) -> Option<NodeIndex> {
+    fn coordinator_placement(&self, round: &AnnouncementRound) -> Option<NodeIndex> {
         let coordinator = round.responses.iter().filter_map(|response| response.coordinator).max()?;
         let response = round
             .responses
@@ -256,7 +267,7 @@ impl ClientCore {
 }
 
 /// Decides for a job that no node can take so far: reports a rejection, or else waits for any late responses.
-fn fail_or_keep_waiting(round: &Round, candidates: &[NodeIndex]) -> Placement {
+fn fail_or_keep_waiting(round: &AnnouncementRound, candidates: &[NodeIndex]) -> Placement {
     let has_active_node = round.responses.iter().any(|response| response.state == NodeState::Active);
     if !has_active_node && let Some(rejection) = &round.rejection {
         return Placement::Failed(rejection.clone());

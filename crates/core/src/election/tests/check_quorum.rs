@@ -26,13 +26,10 @@ fn e8_coordinator_without_quorum_mutes_itself() {
     assert_eq!(election.step(ms(100), suspected(2)), []);
     assert_eq!(election.step(ms(110), suspected(3)), []);
     assert_eq!(election.step(ms(259), ElectionInput::Tick), [], "node 3 may still recover");
-    assert_eq!(
-        election.step(ms(260), ElectionInput::Tick),
-        [ElectionEffect::FallSilent, ElectionEffect::CoordinatorLost]
-    );
+    assert_eq!(election.step(ms(260), ElectionInput::Tick), [ElectionEffect::Mute, ElectionEffect::CoordinatorLost]);
     assert_eq!(election.step(ms(1_000), ElectionInput::Tick), []);
     let trusted = ElectionInput::Trusted { node: node(3) };
-    let expected = [ElectionEffect::SpeakAgain, ElectionEffect::CoordinatorConfirmed(leadership(1, 1))];
+    let expected = [ElectionEffect::Unmute, ElectionEffect::CoordinatorConfirmed(leadership(1, 1))];
     assert_eq!(election.step(ms(1_001), trusted), expected);
 }
 
@@ -46,10 +43,7 @@ fn e8_high_latency_extends_timeout_to_three_round_trips() {
     election.step(ms(150), suspected(2));
     election.step(ms(150), suspected(3));
     assert_eq!(election.step(ms(599), ElectionInput::Tick), []);
-    assert_eq!(
-        election.step(ms(600), ElectionInput::Tick),
-        [ElectionEffect::FallSilent, ElectionEffect::CoordinatorLost]
-    );
+    assert_eq!(election.step(ms(600), ElectionInput::Tick), [ElectionEffect::Mute, ElectionEffect::CoordinatorLost]);
 }
 
 /// E8: a voter that has never sent this process a heartbeat does not count toward the quorum.
@@ -61,10 +55,7 @@ fn e8_peer_without_heartbeat_does_not_count_toward_quorum() {
     election.step(ms(10), heartbeat(2, leadership(1, 1)));
     assert_eq!(election.step(ms(1_000), ElectionInput::Tick), []);
     election.step(ms(1_000), suspected(2));
-    assert_eq!(
-        election.step(ms(1_150), ElectionInput::Tick),
-        [ElectionEffect::FallSilent, ElectionEffect::CoordinatorLost]
-    );
+    assert_eq!(election.step(ms(1_150), ElectionInput::Tick), [ElectionEffect::Mute, ElectionEffect::CoordinatorLost]);
 }
 
 /// E8: neither a coordinator that can reach one of its two peers nor a fully partitioned follower mutes itself.
@@ -78,7 +69,7 @@ fn e8_followers_and_coordinators_with_quorum_stay_unmuted() {
     follower.step(ms(100), suspected(1));
     follower.step(ms(100), suspected(3));
     for now in 101..1_000 {
-        assert!(!follower.step(ms(now), ElectionInput::Tick).contains(&ElectionEffect::FallSilent));
+        assert!(!follower.step(ms(now), ElectionInput::Tick).contains(&ElectionEffect::Mute));
     }
 }
 
@@ -110,12 +101,12 @@ fn e8_muted_leader_falls_silent_after_each_failed_retry() {
         let mut silences = 0;
         for now in (0..5_000).step_by(10).map(ms) {
             let effects = election.step(now, ElectionInput::Tick);
-            if effects.contains(&ElectionEffect::FallSilent) {
+            if effects.contains(&ElectionEffect::Mute) {
                 assert!(now.since(changed_at) <= lease, "{missing:?}: sent until {now:?}");
                 changed_at = now;
                 silences += 1;
             }
-            if effects.contains(&ElectionEffect::SpeakAgain) {
+            if effects.contains(&ElectionEffect::Unmute) {
                 assert!(now.since(changed_at) >= 4 * lease, "{missing:?}: retried at {now:?}");
                 changed_at = now;
             }
@@ -134,6 +125,6 @@ fn e8_peer_with_hung_disk_is_no_successor() {
     election
         .step(ms(0), ElectionInput::Acks { from: member(3), acks: Some(HeartbeatAcks::new(ms(0), only_coordinator)) });
     for now in (0..2_000).step_by(10) {
-        assert!(!election.step(ms(now), ElectionInput::Tick).contains(&ElectionEffect::FallSilent));
+        assert!(!election.step(ms(now), ElectionInput::Tick).contains(&ElectionEffect::Mute));
     }
 }

@@ -45,7 +45,7 @@ fn run_until_effects(
 /// The effects that node 1 emits to start a leadership transfer.
 fn transfer_effects(to: u16, cause: ElectionCause) -> Vec<ElectionEffect> {
     let message = ElectionMessage::Transferring { leadership: leadership(2, 1), cause };
-    vec![send(to, message), ElectionEffect::Transfer { to: member(to), term: Term(2), cause, with_entries: true }]
+    vec![send(to, message), ElectionEffect::Transfer { to: member(to), term: Term(2), cause, waits_for_entries: true }]
 }
 
 /// E4: leadership moves to the least-loaded node once it has been much less loaded for the hold time (30 s) and the
@@ -324,7 +324,7 @@ fn e4_replication_stall_triggers_transfer() {
     election.step(ms(5), peer_report(2, 900, NodeState::Active));
     let entries = |milliseconds| ElectionInput::QuorumWait { duration: Duration::from_millis(milliseconds) };
     assert_eq!(election.step(ms(1000), entries(1999)), []);
-    let [notice, ElectionEffect::Transfer { with_entries: false, to, .. }] =
+    let [notice, ElectionEffect::Transfer { waits_for_entries: false, to, .. }] =
         &election.step(ms(1001), entries(2000))[..]
     else {
         panic!("expected a leadership transfer")

@@ -62,7 +62,7 @@ pub struct RaftGroup<R: AsyncRuntime> {
     machine: StateMachine,
     transport: Arc<dyn RaftTransport>,
     votes: Arc<VoteTracker>,
-    /// Whether appends and heartbeats are paused. See [`RaftGroup::set_silent`].
+    /// Whether appends and heartbeats are paused. See [`RaftGroup::set_muted`].
     is_silent: Arc<AtomicBool>,
     round_trip_micros: Arc<AtomicU64>,
     replication_health: ReplicationHealth,
@@ -219,7 +219,7 @@ impl<R: AsyncRuntime> RaftGroup<R> {
     /// Pauses or resumes the leader's appends, including heartbeats. A leader without a quorum must pause them, or
     /// it would prevent the followers that it can still reach from electing a new leader. Votes and queries are still
     /// served.
-    pub fn set_silent(&self, is_silent: bool) {
+    pub fn set_muted(&self, is_silent: bool) {
         self.is_silent.store(is_silent, Ordering::Relaxed);
     }
 

@@ -21,7 +21,6 @@
 //! image.
 
 mod backend;
-mod backup;
 mod bucket;
 mod directory;
 mod disk_guard;
@@ -32,6 +31,7 @@ mod layout;
 mod lost;
 mod maintenance;
 mod monitor;
+mod offline_access;
 mod peers;
 mod repair;
 mod store;
@@ -62,7 +62,6 @@ use image_cloud_protocol::peer_frame::max_transfer_time;
 use image_cloud_protocol::problem_details::{ProblemCode, ProblemDetails};
 
 use self::backend::BlobBackend;
-pub(crate) use self::backup::{BlobDirectoryContents, blob_search_path, claim_blob_directory};
 pub(crate) use self::bucket::Bucket;
 use self::bucket::BucketBackend;
 use self::directory::DirectoryBackend;
@@ -70,6 +69,7 @@ pub(crate) use self::disk_guard::BlobDiskGuard;
 pub(crate) use self::download::BlobDownload;
 use self::monitor::BlobMonitor;
 pub(crate) use self::monitor::{BlobCounters, BlobReport};
+pub(crate) use self::offline_access::{BlobDirectoryContents, blob_search_path, claim_blob_directory};
 use self::peers::CHUNK_TIMEOUT;
 pub(crate) use self::store::BlobStoreError;
 use super::ledger::LedgerService;

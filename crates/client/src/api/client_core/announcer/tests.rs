@@ -20,7 +20,7 @@ fn core_with_jobs(purposes: &[Purpose]) -> ClientCore {
         let spec = CallSpec { kind, rules: RetryRules::for_job(&core.settings), started_at: NOW, preferred: None };
         let mut call = Call::new(number as u64, spec, None);
         let pending = core.announce(NOW, &call, *purpose);
-        call.round = Some(Round {
+        call.round = Some(AnnouncementRound {
             started_at: NOW,
             awaited_coordinator: None,
             pending,

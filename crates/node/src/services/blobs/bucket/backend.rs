@@ -32,8 +32,8 @@ use crate::services::blobs::backend::{
     BackendFuture, BackendProfile, BlobBackend, GcActions, RepairOutcomes, SpaceCheck, StoredCopy, SurveyRequest,
     SurveyResult, scaled,
 };
-use crate::services::blobs::backup::{CopyCheck, blob_search_path, find_copy};
 use crate::services::blobs::monitor::BlobMonitor;
+use crate::services::blobs::offline_access::{CopyCheck, blob_search_path, find_copy};
 use crate::services::blobs::store::read_chunk_at;
 use crate::services::blobs::{BlobDiskGuard, BlobWriter};
 use crate::services::ledger::LedgerService;
