@@ -110,7 +110,7 @@ impl Election {
         let term = leadership.term;
         effects
             .push(ElectionEffect::Send { to: to.node, message: ElectionMessage::Transferring { leadership, cause } });
-        effects.push(ElectionEffect::Transfer { to, term, cause, waits_for_entries: waits_for_entries });
+        effects.push(ElectionEffect::Transfer { to, term, cause, waits_for_entries });
         self.policy.record_start(now, reason, &self.settings);
         self.mark_transfer_requested(now, Transfer { to, term, purpose: Purpose::Policy(reason) });
     }
