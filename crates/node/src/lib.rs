@@ -10,7 +10,7 @@
 //! | [`jobs`] | The image job queue and its worker threads |
 //! | [`actor`] | The node actor, which drives the pure cores |
 //! | [`services`] | The ledger, rights, users, membership and blobs, as the HTTP handlers call them |
-//! | [`http`], [`admin`] | The HTTP API; offline commands such as `init` and `restore` |
+//! | [`http`], [`offline`] | The HTTP API; offline commands such as `init` and `restore` |
 //! | [`daemon`] | Process startup, wiring and shutdown |
 //!
 //! The *ledger* is the state that Raft replicates. The *pure cores* are the state machines of the core crate, which do
