@@ -46,3 +46,7 @@ pub mod time;
 pub mod units;
 pub mod upload_progress;
 pub mod user;
+
+// The OpenAPI document quotes the comment of `UnixMillis`, whose link has this path.
+#[cfg(doc)]
+use crate as protocol;

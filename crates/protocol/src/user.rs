@@ -33,7 +33,7 @@ impl BodyHash {
 
 /// A timestamp in Unix milliseconds, according to the majority of the cluster's clocks unless the field specifies
 /// another clock. Used for expiry and signature checks. Elapsed time is measured with the ledger's
-/// [`LedgerTime`](crate::ledger::LedgerTime) instead.
+/// [`LedgerTime`](crate::protocol::ledger::LedgerTime) instead.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(transparent)]
 #[schema(as = Date)]
