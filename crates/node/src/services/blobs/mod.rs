@@ -143,7 +143,7 @@ impl BlobService {
                 ledger.clone(),
                 monitor.clone(),
             )),
-            None => Box::new(DirectoryBackend::new(store.clone(), Some(disk_guard), ledger.clone(), monitor.clone())),
+            None => Box::new(DirectoryBackend::new(store.clone(), disk_guard, ledger.clone(), monitor.clone())),
         };
         BlobService {
             backend,

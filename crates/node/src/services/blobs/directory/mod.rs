@@ -42,7 +42,7 @@ const GC_BATCH_SIZE: usize = 1000;
 pub(super) struct DirectoryBackend {
     root: BlobStore,
     /// Detects that the disk is not mounted.
-    guard: Option<BlobDiskGuard>,
+    guard: BlobDiskGuard,
     ledger: LedgerService,
     monitor: Arc<BlobMonitor>,
     /// Only blocking threads may take this lock.
@@ -53,12 +53,7 @@ pub(super) struct DirectoryBackend {
 }
 
 impl DirectoryBackend {
-    pub fn new(
-        root: BlobStore,
-        guard: Option<BlobDiskGuard>,
-        ledger: LedgerService,
-        monitor: Arc<BlobMonitor>,
-    ) -> Self {
+    pub fn new(root: BlobStore, guard: BlobDiskGuard, ledger: LedgerService, monitor: Arc<BlobMonitor>) -> Self {
         DirectoryBackend { root, guard, ledger, monitor, survey: Arc::default(), timers: Mutex::default() }
     }
 
@@ -70,9 +65,7 @@ impl DirectoryBackend {
         let root = self.root.clone();
         let guard = self.guard.clone();
         let guarded = move || {
-            if let Some(guard) = guard {
-                guard.check_and_arm(&root)?;
-            }
+            guard.check_and_arm(&root)?;
             access().map_err(|error| root.disk_error(error))
         };
         // `run_blocking` accepts only I/O errors, so the result of `guarded` passes through it inside an `Ok`.
