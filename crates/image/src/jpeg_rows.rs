@@ -24,9 +24,12 @@ impl ImageBuffer for &Raster {
         let row = &self.samples[usize::from(y) * row_length..][..row_length];
         if self.channels == 1 {
             luma.extend_from_slice(row);
-        } else {
-            convert_row(row, grow(luma, self.width), grow(blue, self.width), grow(red, self.width));
+            return;
         }
+        let luma = grow(luma, self.width);
+        let blue = grow(blue, self.width);
+        let red = grow(red, self.width);
+        convert_row(row, luma, blue, red);
     }
 }
 
