@@ -10,8 +10,7 @@ use serde::{Deserialize, Serialize};
 /// The `[election]` section.
 ///
 /// The *coordinator* is the Raft leader, and a *vacancy* is a period without one. With the `bully` strategy, the nodes
-/// compare their loads in a *round* and choose a *nominee*, which then *campaigns* for Raft's votes. A *hand-over* is a
-/// voluntary leadership transfer.
+/// compare their loads in a *round* and choose a *nominee*, which then *campaigns* for Raft's votes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ElectionConfig {

@@ -9,8 +9,7 @@
 //!   └──── E4 ─────────────────────▲   └───── any other outcome ──▶ Idle
 //! ```
 //!
-//! In the names of effects and settings, a *hand-over* is a leadership transfer. Labels such as E1 refer to the
-//! numbered rules in `mod.rs`.
+//! Labels such as E1 refer to the numbered rules in `mod.rs`.
 
 use std::mem;
 use std::time::Duration;

@@ -3,9 +3,9 @@
 //! Start at [`TransferPolicy::decide`]. It sees only a [`ClusterView`] and the policy's own timers. `slow_disks.rs`
 //! defines when a disk is *slow*, *stalled* or *hung*. The times below are the defaults.
 //!
-//! A *sync* is an fsync of the Raft log, and *the role* is that of coordinator. In the names of settings, a *hand-over*
-//! is a transfer. Labels such as E4 refer to the numbered rules in `mod.rs`. `enforces(rule)` is always true, except in
-//! mutation tests, which disable a rule to check that the violation is detected.
+//! A *sync* is an fsync of the Raft log, and *the role* is that of coordinator. Labels such as E4 refer to the
+//! numbered rules in `mod.rs`. `enforces(rule)` is always true, except in mutation tests, which disable a rule to check
+//! that the violation is detected.
 //!
 //! # Why leadership moves
 //!

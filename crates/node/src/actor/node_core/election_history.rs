@@ -5,7 +5,7 @@
 //! history lacks, oldest first, followed by its own.
 //!
 //! In an [`ElectionResult`], `vacancy` is the coordinator and term that the winner replaced. `campaign` is `None` if
-//! the winner did not campaign, as when leadership was transferred to it (a *hand-over*).
+//! the winner did not campaign, as when leadership was transferred to it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
