@@ -241,6 +241,18 @@ impl Call {
         failed_nodes.any(|earlier| earlier == latest)
     }
 
+    /// Whether the call has no open attempt, and has excluded a node for its first lost connection. That node may be
+    /// running, because a node closes its queued connections after a pause.
+    pub fn should_reconnect(&self) -> bool {
+        let is_lost = |error: &NodeRequestError| matches!(error, NodeRequestError::Broken(_));
+        let lost_connections = |node: NodeIndex| {
+            let attempts = self.log.iter().filter(|entry| entry.node == Some(node));
+            attempts.filter_map(|entry| entry.failure.as_ref()).filter(|(_, error)| is_lost(error)).count()
+        };
+        let mut suspects = self.exclusions.iter().filter(|(_, exclusion)| is_lost(&exclusion.error));
+        self.open.is_empty() && suspects.any(|(node, _)| lost_connections(*node) == 1)
+    }
+
     /// Returns the nodes that could take an attempt, in order of preference.
     pub fn eligible(&self, nodes: &NodeTable) -> impl Iterator<Item = NodeIndex> {
         let rotation =

@@ -169,6 +169,25 @@ fn remembered_silent_node_is_the_last_resort() {
     assert_eq!(call.failure(), Some((None, "connection".into(), false)));
 }
 
+/// A node closes its queued connections after a pause, although it is running.
+#[test]
+fn call_gives_up_on_a_node_only_after_its_second_lost_connection() {
+    for running in ["a", "b", "c"] {
+        for other_error in [refused(), no_quorum()] {
+            let mut call = Call::start(rules(), &[]);
+            for time in [100, 200] {
+                assert_eq!(call.failure(), None);
+                for url in ["a", "b", "c"] {
+                    let lost = NodeRequestError::Broken("reset".into());
+                    call.fail(url, if url == running { lost } else { other_error.clone() });
+                }
+                call.at(time);
+            }
+            assert!(matches!(call.failure(), Some((_, _, true))));
+        }
+    }
+}
+
 #[test]
 fn last_resort_gets_time_to_respond() {
     let mut call = Call::start(rules(), &["a"]);
