@@ -12,10 +12,9 @@ use image_cloud_base::test_effort::quick_or_thorough;
 use image_cloud_image::*;
 use image_cloud_protocol::codec;
 use image_cloud_protocol::election::Heartbeat;
-use image_cloud_protocol::id::{ClusterId, Incarnation, LogPosition, MemberId, NodeId, NodeLoad, RequestId};
+use image_cloud_protocol::id::{ClusterId, Incarnation, MemberId, NodeId, NodeLoad, RequestId};
 use image_cloud_protocol::job::{ImageLabel, SealedImageEncoding};
 use image_cloud_protocol::peer_frame::{OpaqueBytes, PeerWireFrame};
-use image_cloud_protocol::status::NodeState;
 use image_cloud_protocol::user::{BodyHash, UnixMillis};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -127,17 +126,12 @@ fn build_seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     let mut inputs = Vec::new();
     let member = MemberId { node: NodeId(1), incarnation: Incarnation(7) };
     let heartbeat = Heartbeat {
-        member,
         sequence: 3,
-        state: NodeState::Active,
         load: NodeLoad::from_hundredths(150),
         pressure: Default::default(),
         workers: 2,
         jobs_accepted: 70_000,
-        unix_ms: 0,
-        disk_waits_ms: 0,
-        last_log: LogPosition::default(),
-        coordinator: None,
+        ..Heartbeat::idle(member)
     };
     for (name, frame) in [
         ("heartbeat", PeerWireFrame::Heartbeat(heartbeat)),

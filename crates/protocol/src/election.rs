@@ -47,6 +47,25 @@ pub struct Heartbeat {
     pub coordinator: Option<ElectedCoordinator>,
 }
 
+impl Heartbeat {
+    /// The heartbeat of an Active node with one worker, no load and an empty log, from which tests build theirs.
+    pub fn idle(member: MemberId) -> Heartbeat {
+        Heartbeat {
+            member,
+            unix_ms: 0,
+            sequence: 0,
+            state: NodeState::Active,
+            load: NodeLoad::default(),
+            pressure: NodeLoad::default(),
+            workers: 1,
+            jobs_accepted: 0,
+            disk_waits_ms: 0,
+            last_log: LogPosition::default(),
+            coordinator: None,
+        }
+    }
+}
+
 /// Identifies an election round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename = "RoundId")]

@@ -31,7 +31,7 @@ use image_cloud_protocol::load::LoadReport;
 use image_cloud_protocol::membership::MemberAddresses;
 use image_cloud_protocol::peer_frame::{PeerHeartbeat, RaftConnectionKind};
 use image_cloud_protocol::state_sync::{StateSync, StateSyncResponse};
-use image_cloud_protocol::status::{ElectedCoordinator, NodeState};
+use image_cloud_protocol::status::ElectedCoordinator;
 use sim::raft_cluster::test_command;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
@@ -206,19 +206,7 @@ pub fn send_heartbeat(peers: &PeerPool, member: MemberId, sequence: u64) {
 }
 
 pub fn heartbeat(member: MemberId, sequence: u64) -> Heartbeat {
-    Heartbeat {
-        member,
-        sequence,
-        state: NodeState::Active,
-        load: NodeLoad::from_hundredths(50),
-        pressure: NodeLoad::default(),
-        workers: 1,
-        jobs_accepted: 0,
-        unix_ms: 0,
-        disk_waits_ms: 0,
-        last_log: LogPosition::default(),
-        coordinator: None,
-    }
+    Heartbeat { sequence, load: NodeLoad::from_hundredths(50), ..Heartbeat::idle(member) }
 }
 
 /// A cluster whose data directories and addresses persist across node restarts.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use image_cloud_core::election::{Election, ElectionEffect, ElectionInput, ElectionRule, ElectionSettings, RaftView};
 use image_cloud_protocol::election::{CampaignKind, ElectionCause, ElectionMessage, Heartbeat, ProbeVerdict};
-use image_cloud_protocol::id::{Incarnation, LogPosition, MemberId, NodeId, NodeLoad, Term};
+use image_cloud_protocol::id::{Incarnation, MemberId, NodeId, NodeLoad, Term};
 use image_cloud_protocol::status::NodeState;
 use image_cloud_protocol::time::MonotonicTime;
 use stateright::{Model, Property};
@@ -204,19 +204,7 @@ pub fn members() -> [MemberId; NODES] {
 }
 
 fn heartbeat(node_index: usize) -> Heartbeat {
-    Heartbeat {
-        member: member(node_index),
-        sequence: 0,
-        state: NodeState::Active,
-        load: NodeLoad::default(),
-        pressure: NodeLoad::default(),
-        workers: 1,
-        jobs_accepted: 0,
-        unix_ms: 0,
-        disk_waits_ms: 0,
-        last_log: LogPosition::default(),
-        coordinator: None,
-    }
+    Heartbeat::idle(member(node_index))
 }
 
 impl ModelCheckScenario {

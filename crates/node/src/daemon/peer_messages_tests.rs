@@ -104,17 +104,12 @@ async fn check_round_trip(handler: &InboundPeerHandler) {
 
 fn heartbeat() -> Heartbeat {
     Heartbeat {
-        member: PEER,
         unix_ms: unix_millis(),
         sequence: now().0,
         state: NodeState::Recovering,
         load: NodeLoad::from(0.0),
         pressure: NodeLoad::from(0.0),
-        workers: 1,
-        jobs_accepted: 0,
-        disk_waits_ms: 0,
-        last_log: LogPosition::default(),
-        coordinator: None,
+        ..Heartbeat::idle(PEER)
     }
 }
 

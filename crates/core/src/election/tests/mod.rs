@@ -115,17 +115,11 @@ pub fn suspected(node_id: u16) -> ElectionInput {
 /// A heartbeat from an Active node with load 0.07 that reports `coordinator`.
 pub fn heartbeat(from: u16, coordinator: ElectedCoordinator) -> ElectionInput {
     ElectionInput::Heartbeat(Heartbeat {
-        member: member(from),
         sequence: 1,
-        state: NodeState::Active,
         load: NodeLoad::from_hundredths(7),
-        pressure: NodeLoad::default(),
-        workers: 1,
-        jobs_accepted: 0,
-        unix_ms: 0,
-        disk_waits_ms: 0,
         last_log: log(1, 10),
         coordinator: Some(coordinator),
+        ..Heartbeat::idle(member(from))
     })
 }
 

@@ -49,19 +49,8 @@ pub fn start_among(nodes: u16) -> NodeCore {
 
 pub fn hear(core: &mut NodeCore, node: u16, state: NodeState, job_ms: u64) {
     let (load, pressure) = (0.3.into(), 0.4.into());
-    let heartbeat = Heartbeat {
-        member: member(node),
-        unix_ms: 0,
-        sequence: job_ms,
-        state,
-        load,
-        pressure,
-        workers: 1,
-        jobs_accepted: 100,
-        disk_waits_ms: 0,
-        last_log: LogPosition::default(),
-        coordinator: None,
-    };
+    let heartbeat =
+        Heartbeat { sequence: job_ms, state, load, pressure, jobs_accepted: 100, ..Heartbeat::idle(member(node)) };
     let mut report = LoadReport::default();
     report.work.service_time = Some(ServiceTime {
         mean_micros: job_ms * 1000,

@@ -10,11 +10,10 @@ use image_cloud_protocol::cluster_version::ClusterVersion;
 use image_cloud_protocol::codec::MAX_MESSAGE_BYTES;
 use image_cloud_protocol::election::Heartbeat;
 use image_cloud_protocol::heartbeat_acks::HeartbeatAcks;
-use image_cloud_protocol::id::{Incarnation, LogPosition, NodeLoad, Term};
+use image_cloud_protocol::id::{Incarnation, LogPosition, Term};
 use image_cloud_protocol::load::LoadReport;
 use image_cloud_protocol::network_faults::NetworkLinkFault;
 use image_cloud_protocol::peer_frame::{HeartbeatFrame, OpaqueBytes, PeerWireFrame, RaftConnectionKind};
-use image_cloud_protocol::status::NodeState;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
@@ -294,19 +293,7 @@ fn heartbeat_in_every_format(sender: MemberId) -> [PeerWireFrame; 4] {
 }
 
 fn heartbeat_from(member: MemberId, sequence: u64) -> Heartbeat {
-    Heartbeat {
-        member,
-        sequence,
-        state: NodeState::Active,
-        load: NodeLoad::default(),
-        pressure: NodeLoad::default(),
-        workers: 1,
-        jobs_accepted: 0,
-        unix_ms: 0,
-        disk_waits_ms: 0,
-        last_log: LogPosition::default(),
-        coordinator: None,
-    }
+    Heartbeat { sequence, ..Heartbeat::idle(member) }
 }
 
 #[tokio::test]
