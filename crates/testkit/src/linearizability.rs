@@ -38,6 +38,7 @@ struct LinearizabilityTestClient {
     client: Cluster,
     rng: SmallRng,
     last_seen: Option<(Bytes, VersionedValue)>,
+    unknown_writes: usize,
 }
 
 impl LinearizabilityTestClient {
@@ -46,7 +47,8 @@ impl LinearizabilityTestClient {
         let mut settings = ClientSettings::new(addresses, seed);
         settings.request_deadline = if index % 10 == 1 { SHORT_CALL_TIMEOUT } else { CALL_TIMEOUT };
         let client = Cluster::new(settings).unwrap();
-        LinearizabilityTestClient { index, client, rng: SmallRng::seed_from_u64(seed), last_seen: None }
+        let rng = SmallRng::seed_from_u64(seed);
+        LinearizabilityTestClient { index, client, rng, last_seen: None, unknown_writes: 0 }
     }
 
     async fn run(mut self, count: usize) -> Vec<RecordedKvCall> {
@@ -73,7 +75,8 @@ impl LinearizabilityTestClient {
             6 => vec![self.get(counter).await],
             7 => vec![self.list().await],
             _ => {
-                let operations = self.build_operations(kind, key.clone(), counter, round);
+                let mut operations = self.build_operations(kind, key.clone(), counter, round);
+                operations.extend(self.marker(round));
                 match self.index % 2 {
                     0 => vec![self.write(round, operations).await],
                     _ => self.write_and_get(round, operations, key).await.into(),
@@ -81,11 +84,24 @@ impl LinearizabilityTestClient {
             }
         };
         let now = time::now().0;
+        if matches!(round_calls[0], (KvRequest::Write(_), None)) {
+            self.unknown_writes += 1;
+        }
         let to_call = |(request, response): (KvRequest, Option<KvResponse>)| {
             let end = if response.is_some() { now } else { NEVER };
             RecordedKvCall { client: self.index, start, end, request, response }
         };
         round_calls.into_iter().map(to_call).collect()
+    }
+
+    /// Returns a put to a key that the client stops using once a write's outcome is unknown. Later lists then show at
+    /// which revision that write was applied. Otherwise, the checker may have too many orders of such writes to try.
+    /// Some clients mark nothing, so that single operations and writes without effect occur too.
+    fn marker(&self, round: usize) -> Option<KvBatchOperation> {
+        let key = format!("client-{}-{}", self.index, self.unknown_writes);
+        let put =
+            KvBatchOperation::Put { key, value: Some(round.to_string()), value_base64: None, expires_in_ms: None };
+        (!self.index.is_multiple_of(5)).then_some(put)
     }
 
     fn build_operations(&mut self, kind: u32, key: String, counter: String, round: usize) -> Vec<KvBatchOperation> {
@@ -188,6 +204,7 @@ impl LinearizabilityTestClient {
     async fn list(&mut self) -> (KvRequest, Option<KvResponse>) {
         let listing = self.client.list_keys("", None, 1000, ReadConsistency::Linearizable).await.ok();
         let response = listing.map(|listing| {
+            assert!(!listing.more, "too many writes have an unknown outcome; hint: lower OPERATIONS");
             let items = listing.items.iter().map(|item| (Bytes::from(item.key.clone()), to_versioned_value(item)));
             let payload = KvResponsePayload::Found(items.collect());
             KvResponse { commit: listing.commit, revision: listing.revision, payload }
