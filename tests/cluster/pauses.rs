@@ -69,13 +69,9 @@ async fn resumed_node_executes_no_write_that_waited() {
         clocks.set_offset(node, PAUSE_S);
         cluster.signal(node, Signal::CONT);
 
-        // The node closes its accept queue once, after draining. A retry that is in it has no other node to turn to.
+        // The node closes its accept queue once, after draining. A retry that is in it must connect again.
         let increment = format!("incr count --node {node} --timeout 30s --request-id {node:032}");
-        let (code, _, stderr) = cluster.run_client(&increment).await;
-        if code != 0 {
-            assert!(stderr.contains("no node responded"), "{stderr}");
-            cluster.run_client_ok(&increment).await;
-        }
+        cluster.run_client_ok(&increment).await;
         retransmitted.write_all(write.as_bytes()).await.unwrap();
         for connection in [buffered, queued, retransmitted, removal, upgrade] {
             let response = read_until_closed(connection).await;

@@ -474,7 +474,7 @@ impl JobWorld {
     fn deliver(&mut self, id: ExchangeId, direction: usize, delivery: Delivery, hosts: &mut dyn Hosts) {
         let Some(&Exchange { process, head, .. }) = self.exchanges.get(&id) else { return };
         match delivery {
-            Delivery::Refused => self.fail_exchange(id, NodeRequestError::Connection("refused".into())),
+            Delivery::Refused => self.fail_exchange(id, NodeRequestError::Connection("Connection refused".into())),
             Delivery::Head | Delivery::Body(_) | Delivery::End if direction == UP => self.serve(id, delivery, hosts),
             // The remaining arms handle the parts of a response.
             Delivery::Head => {

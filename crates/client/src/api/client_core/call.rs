@@ -151,6 +151,7 @@ pub(super) struct Call {
     exclusions: BTreeMap<NodeIndex, Exclusion>,
     backoffs: u32,
     has_redirected: bool,
+    has_reconnected: bool,
     last_failure: Option<LastFailure>,
     /// The first error from a node that will never serve the call ([`Recovery::OtherNodesOnly`]).
     permanent_rejection: Option<Failure>,
@@ -182,6 +183,7 @@ impl Call {
             exclusions: BTreeMap::new(),
             backoffs: 0,
             has_redirected: false,
+            has_reconnected: false,
             last_failure: None,
             permanent_rejection: None,
         }
@@ -241,16 +243,13 @@ impl Call {
         failed_nodes.any(|earlier| earlier == latest)
     }
 
-    /// Whether the call has no open attempt, and has excluded a node for its first lost connection. That node may be
-    /// running, because a node closes its queued connections after a pause.
-    pub fn should_reconnect(&self) -> bool {
-        let is_lost = |error: &NodeRequestError| matches!(error, NodeRequestError::Broken(_));
-        let lost_connections = |node: NodeIndex| {
-            let attempts = self.log.iter().filter(|entry| entry.node == Some(node));
-            attempts.filter_map(|entry| entry.failure.as_ref()).filter(|(_, error)| is_lost(error)).count()
-        };
-        let mut suspects = self.exclusions.iter().filter(|(_, exclusion)| is_lost(&exclusion.error));
-        self.open.is_empty() && suspects.any(|(node, _)| lost_connections(*node) == 1)
+    /// Whether the only node left has just dropped a new connection. It may well be running, because a node closes its
+    /// queued connections after a pause. With TLS, that fails the handshake.
+    fn should_reconnect(&self, now: MonotonicTime, error: &NodeRequestError, nodes: &NodeTable) -> bool {
+        let has_lost_connection = matches!(error, NodeRequestError::Broken(_) | NodeRequestError::Connection(_));
+        let is_recent = self.log.last().is_some_and(|attempt| now.since(attempt.sent_at) < LONG_WAIT);
+        let is_last_node = self.open.is_empty() && self.eligible(nodes).count() == 1;
+        has_lost_connection && !error.is_connection_refused() && is_recent && is_last_node && !self.has_reconnected
     }
 
     /// Returns the nodes that could take an attempt, in order of preference.
@@ -434,6 +433,10 @@ impl ClientCore {
         };
         match recovery {
             Recovery::Fail => return Err(failure),
+            Recovery::NextNode if call.should_reconnect(now, &error, &self.nodes) => {
+                call.has_reconnected = true;
+                self.back_off(now, call, None);
+            }
             Recovery::NextNode => call.exclude(node, Exclusion { since: now, error }),
             Recovery::OtherNodesOnly => {
                 // Each remaining node gets one chance. If none succeeds, the call ends with the first such rejection.

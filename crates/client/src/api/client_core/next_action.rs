@@ -118,7 +118,7 @@ impl ClientCore {
 
         // The only option is to retry the excluded nodes, which have already failed this call.
         let has_excluded_nodes = call.excluded().next().is_some();
-        if (may_start_over && has_excluded_nodes) || call.should_reconnect() {
+        if may_start_over && has_excluded_nodes {
             return Action::StartOver;
         }
         let are_attempts_lost = call.open.iter().all(|attempt| self.nodes.health(now, attempt.node) == Health::Lost);

@@ -51,7 +51,7 @@ fn redirect(leader: &str) -> NodeRequestError {
 }
 
 fn refused() -> NodeRequestError {
-    NodeRequestError::Connection("refused".into())
+    NodeRequestError::Connection("Connection refused".into())
 }
 
 impl Call {
@@ -169,22 +169,17 @@ fn remembered_silent_node_is_the_last_resort() {
     assert_eq!(call.failure(), Some((None, "connection".into(), false)));
 }
 
-/// A node closes its queued connections after a pause, although it is running.
+/// A running node closes its queued connections after a pause. A long transfer is not worth repeating.
 #[test]
-fn call_gives_up_on_a_node_only_after_its_second_lost_connection() {
-    for running in ["a", "b", "c"] {
-        for other_error in [refused(), no_quorum()] {
-            let mut call = Call::start(rules(), &[]);
-            for time in [100, 200] {
-                assert_eq!(call.failure(), None);
-                for url in ["a", "b", "c"] {
-                    let lost = NodeRequestError::Broken("reset".into());
-                    call.fail(url, if url == running { lost } else { other_error.clone() });
-                }
-                call.at(time);
-            }
-            assert!(matches!(call.failure(), Some((_, _, true))));
-        }
+fn last_node_gets_one_more_attempt_if_it_drops_a_new_connection() {
+    for error in [NodeRequestError::Broken("reset".into()), NodeRequestError::Connection("handshake eof".into())] {
+        let mut call = Call::start(rules(), &[]);
+        call.fail("a", no_quorum()).fail("b", refused()).at(100).fail("c", error.clone()).at(200);
+        assert_eq!(call.sent, ["a@0", "b@0", "c@0", "c@110"]);
+        assert!(call.fail("c", error.clone()).failure().is_some());
+
+        let mut call = Call::start(rules(), &[]);
+        assert!(call.fail("a", refused()).fail("b", refused()).at(500).fail("c", error).failure().is_some());
     }
 }
 
