@@ -30,7 +30,7 @@ fn program_inherits_neither_variables_nor_input() {
     let home = tempfile::tempdir().unwrap();
     let variables = Program::at("env", &home).env("OWN", "1").run().expect_success();
     let names = variables.lines().map(|line| line.split_once('=').unwrap().0);
-    let names: Vec<&str> = names.filter(|name| !["TMPDIR", "LD_PRELOAD"].contains(name)).collect();
+    let names: Vec<&str> = names.filter(|name| !["TMPDIR", "TZ", "LD_PRELOAD"].contains(name)).collect();
     assert_eq!(names, ["HOME", "OWN", "PATH"]);
     assert_eq!(Program::at("cat", &home).run().expect_success(), "");
     assert_eq!(Program::at("cat", &home).input("y\n").run().expect_success(), "y\n");

@@ -29,9 +29,9 @@ use crate::binary_paths::binary;
 const DEFAULT_TIMEOUT: Duration = Duration::from_mins(3);
 
 const HOME_VARIABLES: &[&str] = if cfg!(windows) { &["USERPROFILE", "LOCALAPPDATA"] } else { &["HOME"] };
-/// Windows cannot open sockets without `SystemRoot`.
+/// Windows cannot open sockets without `SystemRoot`. With `TZ`, a program formats times like its test.
 const INHERITED_VARIABLES: &[&str] =
-    if cfg!(windows) { &["PATH", "TMP", "TEMP", "SystemRoot"] } else { &["PATH", "TMPDIR"] };
+    if cfg!(windows) { &["PATH", "TMP", "TEMP", "SystemRoot", "TZ"] } else { &["PATH", "TMPDIR", "TZ"] };
 
 /// Returns the library with which `.ci/test` emulates eight cores. Every program must load it, like the test itself.
 fn cores_library() -> Option<OsString> {
