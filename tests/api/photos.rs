@@ -181,6 +181,12 @@ async fn what_the_log_lacks_is_adopted_and_a_damaged_log_stops_only_giving() {
     fs::create_dir(&log).unwrap();
     fixture.run_expecting(1, "revoke @trip/c.png bob --user alice").await;
     assert!(open_views(&fixture).await.is_empty());
+    if cfg!(unix) {
+        fs::remove_dir(&log).unwrap();
+        fs::write(&log, "").unwrap();
+        testkit::files::make_world_readable(&log);
+        fixture.run_expecting(1, "revoke @trip/c.png bob --user alice").await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

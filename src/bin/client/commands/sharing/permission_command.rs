@@ -94,8 +94,12 @@ impl PermissionCommand<'_> {
             warn(warning);
         }
         if let Some(error) = changes.photos.take_damage() {
-            let error = CommandError::from(error)
+            let mut error = CommandError::from(error)
                 .with_hints("; hint: then repeat this command, so that it is complete and remembered");
+            // `Denied` would say that the change was refused, although it has been made.
+            if error.exit == CliExitCode::Denied {
+                error.exit = CliExitCode::Failure;
+            }
             batch.runner.defer_error(error);
         }
         batch.runner.finish()?;
