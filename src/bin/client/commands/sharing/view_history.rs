@@ -80,8 +80,8 @@ Examples:
   client images --to bob --user alice       what bob can open now
   client revoke 3f9a1c bob --user alice     an ID prefix is enough
 
-Lists the images you encrypted on this machine, plus those encrypted elsewhere that have been opened. ENTRIES is the \
-number of audit log entries; run `client views` to see them.")]
+Lists the images in your record, which your computers share from cluster version 14, plus your other images that have \
+been opened. ENTRIES is the number of audit log entries; run `client views` to see them.")]
 pub struct ListImagesArguments {
     /// List only the images that this user, or a share link with this name or number, can open now
     #[arg(long, value_name = "NAME")]
