@@ -203,10 +203,6 @@ pub fn members() -> [MemberId; NODES] {
     [0, 1, 2].map(member)
 }
 
-fn heartbeat(node_index: usize) -> Heartbeat {
-    Heartbeat::idle(member(node_index))
-}
-
 impl ModelCheckScenario {
     fn settings(&self, node_index: usize) -> ElectionSettings {
         let steps = |count: u64| Duration::from_millis(count * STEP_MS);
@@ -243,7 +239,8 @@ impl ElectionModelState {
         self.feed(node_index, self.local_load_input(node_index));
         for other in (0..NODES).filter(|other| *other != node_index) {
             // Loads and logs matter only for leadership transfers.
-            let heartbeat = if scenario.transfers > 0 { self.detailed_heartbeat(other) } else { heartbeat(other) };
+            let heartbeat =
+                if scenario.transfers > 0 { self.detailed_heartbeat(other) } else { Heartbeat::idle(member(other)) };
             self.feed(node_index, ElectionInput::Heartbeat(heartbeat));
         }
     }
@@ -254,7 +251,7 @@ impl ElectionModelState {
 
     fn detailed_heartbeat(&self, node_index: usize) -> Heartbeat {
         let load = NodeLoad::from_hundredths(self.loads[node_index]);
-        Heartbeat { load, last_log: self.raft.nodes[node_index].log, ..heartbeat(node_index) }
+        Heartbeat { load, last_log: self.raft.nodes[node_index].log, ..Heartbeat::idle(member(node_index)) }
     }
 
     fn local_load_input(&self, node_index: usize) -> ElectionInput {
